@@ -94,6 +94,8 @@ FINE_BITMAP_VERSION = 5  # the first version that reads the fine bitmap of a mir
 DAYS_SINCE = 6  # the first version that reads the unit "d" in a configuration file
 DEFAULTS_SINCE = 6  # the first version that reads the key `defaults`
 DEFAULTS_0_7_VERSION = 7  # the first version that reads `defaults = "0.7"`
+# The first version that has several open incidents of one subject, and the sentences that came with them.
+FURTHER_INCIDENTS_VERSION = 7
 RECORDS_SINCE = 5  # the first version that reads the keys of `agent.config.records`
 HEALTH_CHECK_VERSION = 3  # the first version that reads the table `health_check` of a resource
 WILDCARD_HOSTS_VERSION = 3  # the first version that reads `*.example.com` in the `hosts` of a rule

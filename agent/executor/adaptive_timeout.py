@@ -19,6 +19,7 @@ from agent.core.enums import Health
 from recovery_kits.contract import Check
 
 MAX_TIMEOUT_S = 60.0
+CLIENT_TIMEOUT_S = 30.0  # Clients have usually given up by then, so a later answer ends no outage.
 RECENT_S = 60.0  # A late answer counts for this long, plus the interval of the checks.
 LASTING_S = 60.0  # Slowness is reported once it has lasted this long.
 LATENCY_FACTOR = 2  # The extended timeout is this multiple of the slowest recent answer.
@@ -54,6 +55,7 @@ class AdaptiveTimeout:
         self._open = dict[asyncio.Task[object], list[asyncio.Task[Check]]]()  # by caller, oldest first
         self._latencies = dict[float, float]()  # of the recent late answers, by their time of arrival
         self._slow_since_s = 0.0
+        self._last_latency_s = 0.0  # of the last right answer
         self._unanswered_since_s: float | None = None  # None if a right answer came since the last timeout
 
     @property
@@ -65,6 +67,11 @@ class AdaptiveTimeout:
     def is_lastingly_slow(self) -> bool:
         """Return whether late answers have kept arriving for `LASTING_S`, and the last one is recent."""
         return any(at - self._slow_since_s >= LASTING_S for at in self._recent(_now()))
+
+    @property
+    def is_too_late(self) -> bool:
+        """Return whether the last right answer is recent, and took longer than clients wait."""
+        return min(self._last_latency_s, self.slowest_s) > CLIENT_TIMEOUT_S
 
     async def run(self) -> Check:
         """Send a request and return its result. Raise CheckTimeoutError if the server seems to be dead."""
@@ -108,7 +115,9 @@ class AdaptiveTimeout:
         result = await self._request(MAX_TIMEOUT_S)
         if result.health is Health.OK:
             self._unanswered_since_s = None
-            if (latency_s := _now() - started_s) > self._timeout_s:
+            latency_s = _now() - started_s
+            self._last_latency_s = latency_s
+            if latency_s > self._timeout_s:
                 self._latencies = self._recent(started_s)
                 if not self._latencies:
                     self._slow_since_s = started_s

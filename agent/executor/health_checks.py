@@ -212,6 +212,7 @@ class HealthChecks:
         self._group, self._feed, self._redact = group, feed, redact
         self._monitors: dict[Tag, HealthMonitor] = {}
         self._records: dict[Tag, ResourceRecord] = {}  # The core's state of each monitored resource.
+        self._lastingly_slow = set[Tag]()  # The resources whose slowness has been announced.
         self._start_lock = asyncio.Lock()
 
     def monitor_of(self, tag: Tag) -> HealthMonitor | None:
@@ -274,6 +275,8 @@ class HealthChecks:
     async def _run(self, tag: Tag, monitor: HealthMonitor, hierarchy: HierarchyId) -> None:
         clock, interval_s = asyncio.get_running_loop().time, monitor.probe.settings.interval_ms / 1_000
         passed_s = clock()
+        if monitor.probe.timeout.is_too_late:  # The start has ended with that answer.
+            self._report_slowness(tag, monitor.probe, hierarchy)
         while True:
             async with self._start_lock:
                 await asyncio.sleep(0)
@@ -303,15 +306,26 @@ class HealthChecks:
         )
 
     def _report_slowness(self, tag: Tag, probe: Probe, hierarchy: HierarchyId) -> None:
-        if probe.timeout.is_lastingly_slow:
+        """Raise the alarm for lasting slowness, and show a very late answer at once, without an event."""
+        is_lasting = probe.timeout.is_lastingly_slow
+        was_lasting = tag in self._lastingly_slow
+        if is_lasting or probe.timeout.is_too_late:
             seconds = round(probe.timeout.slowest_s)
             text = message("resource-slow", tag=tag, target=probe.settings.target, seconds=seconds)
-            self._conditions.set(Kind.RESOURCE_SLOW, tag, text, hierarchy=hierarchy, tag=tag)
+            is_news = is_lasting and not was_lasting
+            self._conditions.set(
+                Kind.RESOURCE_SLOW, tag, text, hierarchy=hierarchy, tag=tag, announce=is_news
+            )
+            if is_lasting:
+                self._lastingly_slow.add(tag)
         else:
-            self._conditions.clear(Kind.RESOURCE_SLOW, tag, message("resource-prompt", tag=tag))
+            end = message("resource-prompt", tag=tag) if was_lasting else None
+            self._conditions.clear(Kind.RESOURCE_SLOW, tag, end)
+            self._lastingly_slow.discard(tag)
 
     def _forget_slowness(self, tag: Tag, _checks: asyncio.Task[None]) -> None:
         self._conditions.clear(Kind.RESOURCE_SLOW, tag)
+        self._lastingly_slow.discard(tag)
 
     def _report(self, tag: Tag, monitor: HealthMonitor, before: Check) -> None:
         """Give the core a tracked result that it lacks, and request a check if the health has changed."""

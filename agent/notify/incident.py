@@ -70,6 +70,12 @@ class Announcement(msgspec.Struct, frozen=True, kw_only=True):
         """Return whether the cause is the failure of a whole node."""
         return self.why.get("id") in ("incident-node-lost", "incident-node-restarted")
 
+    @property
+    def series(self) -> int:
+        """Return the kind of the fault if another incident of the subject was already open, and else 0."""
+        series: int = self.why.get("series", 0)
+        return series
+
     def incident_id(self, cluster: str) -> str:
         """Return the ID that all messages about this incident share."""
         return f"{cluster}/{self.service}/{self.topic.name.lower()}/{self.number}"

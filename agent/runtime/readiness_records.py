@@ -24,9 +24,11 @@ from agent.runtime.known_shortfalls import KnownShortfalls
 from agent.runtime.readiness_schedule import CHECK_INTERVAL_S
 from agent.runtime.record_file import RecordFile, emit_to
 from agent.system.clock import boottime_ms
+from agent.system.readiness_checks import CheckId
 from agent.system.stores import StoreKind
 
 FILE_NAME = "readiness.json"
+_IDENTIFIED_CHECKS = frozenset({CheckId.AWS_ACCESS, CheckId.FENCING, CheckId.CANNOT_START})
 
 
 class Shortfall(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -93,7 +95,7 @@ class ReadinessRecords:
             self._published = records = dict(self._records)
             self._known.publish(
                 {name: [found.problem for found in record.shortfalls] for name, record in records.items()},
-                {name: [found.phrase for found in record.shortfalls] for name, record in records.items()},
+                {name: list(map(_shared_phrase, record.shortfalls)) for name, record in records.items()},
             )
         self._known.send_missing()
         if changed := tuple(
@@ -140,6 +142,13 @@ class ReadinessRecords:
             return True
         is_reworded = {found.problem for found in old} != {found.problem for found in new}
         return is_reworded and time.monotonic() >= self._quiet_until_s.get(name, 0.0)
+
+
+def _shared_phrase(found: Shortfall) -> Phrase | None:
+    """Return the phrase of a problem, with the ID of its check if incidents depend on that."""
+    if found.check not in _IDENTIFIED_CHECKS:
+        return found.phrase
+    return Phrase({**(found.phrase or message("clauses", clauses=[found.problem])), "check": found.check})
 
 
 def _notice(name: HierarchyId, shortfalls: Sequence[Shortfall], unproved: Sequence[str]) -> Notice:

@@ -86,6 +86,14 @@ class OperationRecord(msgspec.Struct, frozen=True, kw_only=True):
         """Return the response to a request that conflicts with the operation."""
         return f"{self.problem}: {self.remedy}"
 
+    def list_barred(self, node: str, *, lacks_data: bool) -> tuple[str, ...]:
+        """Return the resources that must not start on `node`, whose configuration may lack `awaited`."""
+        return (
+            *(self.withheld if lacks_data else ()),
+            *(self.reformat.blocked if self.reformat else ()),
+            *(self.confined if self.is_confining and self.node != node else ()),
+        )
+
     def admits(self, kind: str, node: str) -> bool:
         """Return whether a new run of `kind` on `node` may replace this one."""
         if self.state != "interrupted":

@@ -157,6 +157,12 @@ def during_addition(state):
     return structs.replace(status(view, LOST), operations=[record])
 
 
+def during_first_copy():
+    tags = tuple(resource.tag for resource in resources())
+    record = structs.replace(during_addition("running").operations[0], awaited=(), confined=tags)
+    return structs.replace(status(), operations=[record])
+
+
 def during_first_protection(state):
     record = OperationRecord(hierarchy="groupware", id="1", kind="protect", state=state, **OPERATION_VALUES)
     tree = [
@@ -717,10 +723,20 @@ CASES = {
         "warning",
         [
             verdict_message("in-service", node="db-01"),
-            verdict_message("standby", nodes=["db-02"]),
+            verdict_message("no-standby"),
             verdict_message("awaited-down", names=["db"]),
         ],
         ("kage explain db",),
+    ),
+    "a directory that is being added exists only on the owner": Case(
+        during_first_copy(),
+        "warning",
+        [
+            verdict_message("in-service", node="db-01"),
+            verdict_message("operation-running", **OPERATION_VALUES),
+            verdict_message("no-standby"),
+            verdict_message("barred", nodes=["db-02"]),
+        ],
     ),
     "it runs beside a hierarchy that it avoids": Case(
         structs.replace(

@@ -10,14 +10,14 @@ from agent.api.incidents.observations import observe
 from agent.api.incidents.tracker import IncidentTracker
 from agent.api.reports import StatusReport
 from agent.api.reports.evidence import Evidence
-from agent.core.effects import Kind
+from agent.core import protocol_version
 from agent.i18n import texts
 from agent.notify.incident import Announcement
 from agent.storage.notice_log import decode_notice
 
 
 def main():
-    assert "writes-stalled" not in {kind.value for kind in Kind}, "this is not the code of 0.4.0"
+    assert not hasattr(protocol_version, "DEFAULTS_0_7_VERSION"), "this is not the code of an earlier release"
     for call in map(json.loads, sys.stdin):
         result = None
         match call:

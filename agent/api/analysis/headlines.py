@@ -24,7 +24,7 @@ from agent.api.analysis.service_state import (
 from agent.api.reports import Advice, HierarchyView, Problem, Saying, StatusReport, Values, Verdict
 
 # The reasons that say which node would take over.
-TAKEOVER_REASONS = {"standby", "awaits-check", "readiness-unknown", "first-choice", "first-choices"}
+TAKEOVER_REASONS = {"standby", "awaits-check", "readiness-unknown", "first-choice", "first-choices", "barred"}
 _RUNNING = {"in-service", "damaged"}
 _MOVING = {"stopping", "not-in-service", "waiting", "stopped", "starting"}
 _HEADLINE_PROBLEMS = {"no-backends", "writes-stalled", "not-serving"}  # These are the IDs of headlines.
@@ -75,7 +75,7 @@ def with_problem_headline(
 
 def _without_takeover(verdict: Verdict, headline: Saying, tone: str) -> Verdict:
     """Return the verdict of a service that a guided operation keeps from every standby."""
-    why = [reason for reason in verdict.why if reason.id not in {"stopped", *TAKEOVER_REASONS}]
+    why = [reason for reason in verdict.why if reason.id not in {"stopped", "no-standby", *TAKEOVER_REASONS}]
     return replace(verdict, headline=headline, tone=tone, why=why)
 
 

@@ -149,12 +149,40 @@ def health_during_restart(status: StatusReport, hierarchy: HierarchyView) -> str
 
 def standbys(status: StatusReport, hierarchy: HierarchyView) -> list[str]:
     """Return the nodes for which no obstacle to a takeover from the owner is known."""
+    return [name for name in list_willing(status, hierarchy) if not hierarchy.nodes[name].shortfalls]
+
+
+def list_willing(status: StatusReport, hierarchy: HierarchyView) -> list[str]:
+    """Return the nodes that would try to take over from the owner, whatever their readiness checks found."""
+    barred = list_barred(status, hierarchy)
     return [
         name
         for name, view in hierarchy.nodes.items()
         if name != hierarchy.owner
+        and name not in barred
         and (view.eligible or view.awaits_check)
-        and not (view.lacks_quorum or view.shortfalls or lacks_arbiter(status, name))
+        and not (view.lacks_quorum or lacks_arbiter(status, name))
+    ]
+
+
+def list_barred(status: StatusReport, hierarchy: HierarchyView) -> list[str]:
+    """Return the standbys on which the start order or a guided operation would keep the service down."""
+    records = find_barring_operations(status, hierarchy)
+    return [
+        name
+        for name in hierarchy.nodes
+        if name != hierarchy.owner
+        and (hierarchy.awaited or any(_bars_start(record, hierarchy, name) for record in records))
+    ]
+
+
+def find_barring_operations(status: StatusReport, hierarchy: HierarchyView) -> list[OperationRecord]:
+    """Return the guided operations that would keep the service from starting on some standby."""
+    others = [name for name in hierarchy.nodes if name != hierarchy.owner]
+    return [
+        record
+        for record in status.operations
+        if record.hierarchy == hierarchy.name and any(_bars_start(record, hierarchy, name) for name in others)
     ]
 
 
@@ -170,6 +198,13 @@ def lacks_arbiter(status: StatusReport, node: str) -> bool:
     # An older agent reports only its own access to the arbiter.
     is_local_fault = node == status.node and bool(status.arbiter.trouble)
     return is_local_fault or any(view.name == node and view.lacks_arbiter for view in status.nodes)
+
+
+def _bars_start(record: OperationRecord, hierarchy: HierarchyView, node: str) -> bool:
+    """Return whether an operation keeps a resource that clients need from starting on `node`."""
+    configured = {resource.tag for resource in hierarchy.resources}
+    barred = record.list_barred(node, lacks_data=not configured.issuperset(record.awaited))
+    return interrupts_service(hierarchy.resources, configured.intersection(barred))
 
 
 def _restarting_tags(hierarchy: HierarchyView) -> set[str]:

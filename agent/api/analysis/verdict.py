@@ -28,6 +28,7 @@ from agent.api.analysis.service_state import (
     find_first_protection,
     health_during_restart,
     lacks_arbiter,
+    list_barred,
     service_state,
     standbys,
 )
@@ -491,16 +492,19 @@ def _assess_standbys(status: StatusReport, hierarchy: HierarchyView, owner: str)
         if name != owner and (view.eligible or view.awaits_check)
     ]
     obstacles, unready = _obstacles(status, hierarchy, willing), list[str]()
+    barred = list_barred(status, hierarchy)
     for name in willing:
         if lacks_arbiter(status, name):
             obstacles.append(_no_arbiter(name))
         elif hierarchy.nodes[name].lacks_quorum:
             obstacles.append(_no_quorum(name, owner))
-        elif name not in eligible:  # It failed its readiness check. It would still try, but may fail.
-            unready.append(name)
+        elif name not in eligible and name not in barred:
+            unready.append(name)  # It failed its readiness check. It would still try, but may fail.
     takeover = list(_describe_standbys(hierarchy, eligible))
     if not eligible and not unready:
         takeover = [_last_resort(status, hierarchy, owner, obstacles)]
+    if barred and not hierarchy.awaited:  # The start order has a message of its own.
+        takeover.append(Saying(id="barred", values={"nodes": barred}))
     obstacles = [*(_not_ready(name, hierarchy) for name in unready), *obstacles]
     return _Standbys(bool(eligible), takeover, obstacles)
 
@@ -577,6 +581,7 @@ def _last_resort(
     failed = [
         obstacle.reason.values["node"] for obstacle in obstacles if obstacle.reason.id == "failed-there"
     ]
+    reachable.difference_update(list_barred(status, hierarchy))
     for node, view in hierarchy.nodes.items():
         has_data = not hierarchy.in_sync or node in hierarchy.in_sync
         if node in failed and node in reachable and has_data and not view.lacks_quorum:

@@ -9,14 +9,15 @@ Invariants:
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection
-from typing import Annotated
+from typing import Annotated, Any
 
 import msgspec
 
 from agent.notify.incident import Announcement, Subject
 
-RETAINED = 3  # the number of finished incidents that are retained for each subject
+RETAINED = 3  # the number of finished incidents that are retained for each subject and series
 
 # The latest announcement of each node about one incident.
 Incident = Annotated[dict[str, Announcement], msgspec.Meta(min_length=1)]
@@ -53,9 +54,15 @@ class Ledger(msgspec.Struct):
         """Return the number for a new incident."""
         return 1 + max((first_announcement(incident).number for incident in self.find(subject)), default=0)
 
-    def resolution_times(self, subject: Subject) -> list[float]:
-        """Return the Unix times at which the retained incidents of `subject` were resolved."""
-        return [found.time_ms / 1_000 for found in map(find_resolution, self.find(subject)) if found]
+    def resolution_times(self, subject: Subject, series: int | None = None) -> list[float]:
+        """Return the Unix times at which the retained incidents of `subject` or one series were resolved."""
+        resolutions = filter(None, map(find_resolution, self.find(subject)))
+        return [found.time_ms / 1_000 for found in resolutions if series in (None, found.series)]
+
+    def open_causes(self, subject: Subject) -> list[dict[str, Any]]:
+        """Return the causes that the nodes have announced for the open incidents of `subject`."""
+        unresolved = (incident for incident in self.find(subject) if find_resolution(incident) is None)
+        return [announcement.why for incident in unresolved for announcement in incident.values()]
 
     def enter(self, node: str, announcement: Announcement) -> bool:
         """Record an announcement by `node`, and return whether it is the first to resolve its incident."""
@@ -74,6 +81,10 @@ class Ledger(msgspec.Struct):
         self.running.intersection_update(services)
         for subject in set(self.subjects()):
             by_number = sorted(self.find(subject), key=lambda incident: first_announcement(incident).number)
-            for incident in by_number[:-RETAINED]:
-                if find_resolution(incident) and (me not in incident or incident[me].resolved):
+            newer = Counter[int]()
+            for incident in reversed(by_number):
+                series = first_announcement(incident).series
+                newer[series] += 1
+                is_finished = find_resolution(incident) and (me not in incident or incident[me].resolved)
+                if is_finished and newer[series] > RETAINED:
                     self.incidents[subject.service].remove(incident)

@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from agent.api.analysis import service_state as service
 from agent.api.analysis.health import DOWN, UNKNOWN, compute_health
-from agent.api.analysis.lookup import find_hierarchy, stopped_resources
+from agent.api.analysis.lookup import find_hierarchy, is_left_running, stopped_resources
 from agent.api.analysis.verdict import REACHABLE, with_verdicts
-from agent.api.reports import HierarchyView, Problem, StatusReport
+from agent.api.incidents.faults import ACCESS_CHECKS, Fault, FaultKind, list_explained
+from agent.api.reports import HierarchyOnNode, HierarchyView, NodeView, Problem, StatusReport
 from agent.api.reports.evidence import Evidence
+from agent.core.effects import Kind
 from agent.core.phrases import Phrase, message
+from agent.executor.adaptive_timeout import CLIENT_TIMEOUT_S
 from agent.notify.incident import Announcement, Subject, Topic
 from agent.pools.reports import PoolShown
+from agent.system.condition_view import ConditionView
+from agent.system.readiness_checks import CheckId
 
 FAILURE_GRACE_S = 2.0  # lets the reports and events of one change arrive
 BACKEND_GRACE_S = 15.0  # lets a load balancer check backends that have just started
@@ -41,12 +48,15 @@ class Observation(NamedTuple):
     nodes: Sequence[str] = ()  # the nodes that provide the subject if it is OK, and otherwise those at fault
     grace_s: float = DOUBT_GRACE_S  # the time after which a failed or unexplained state is an incident
     is_certain: bool = True
+    stranded: Phrase | None = None  # the cause, if the reachable nodes have only stale replicas
+    faults: Sequence[Fault] = ()  # for a missing standby, the separate faults of the nodes
 
 
 REMOVED = Observation(State.OFF, message("incident-removed"))
 _STOPPED = Observation(State.OFF, message("incident-stopped"))
 _IN_MAINTENANCE = Observation(State.OFF, message("incident-maintenance"))
 _PENDING = Observation(State.PENDING)
+_INDEPENDENT_KINDS = (FaultKind.NODE, FaultKind.ACCESS)
 
 
 def observe(status: StatusReport, evidence: Evidence) -> dict[Subject, Observation]:
@@ -58,15 +68,20 @@ def observe(status: StatusReport, evidence: Evidence) -> dict[Subject, Observati
     # A managed pool without instances has its own incident, which its load balancer does not repeat.
     idle = [name for name, seen in pools.items() if seen.state not in (State.OK, State.PENDING)]
     problems = [problem for problem in problems if problem.values.get("pool") not in idle]
+    # A standby is not missing because a first copy takes hours, or because an awaited hierarchy is down.
+    unhindered = replace(status, operations=[item for item in status.operations if item.state != "running"])
     for hierarchy in status.hierarchies:
+        unordered = replace(hierarchy, awaited=[])
         if service.service_state(status, hierarchy) == service.SERVING:
-            outage, standby = (
-                _observe_serving(status.node, hierarchy, problems, evidence),
-                _observe_standby(status, hierarchy),
-            )
+            outage = _observe_serving(status.node, hierarchy, problems, evidence)
+            standby = _observe_standby(unhindered, unordered)
         else:
             outage = _observe_interruption(status, hierarchy)
-            standby = outage if outage.state is State.OFF else _PENDING
+            # Any other fault of a standby may be a consequence of the interruption.
+            faults = [
+                fault for fault in _list_faults(unhindered, unordered) if fault.kind in _INDEPENDENT_KINDS
+            ]
+            standby = outage if outage.state is State.OFF else Observation(State.PENDING, faults=faults)
         found[Subject(hierarchy.name, Topic.OUTAGE)] = outage
         found[Subject(hierarchy.name, Topic.STANDBY)] = standby
     return found
@@ -91,6 +106,28 @@ def observe_unprobed(status: StatusReport, opening: Announcement) -> Observation
     is_away = prober.standing not in REACHABLE or prober.maintenance is not None
     answers_standby = any(path.state == "ok" and path.node != hierarchy.owner for path in paths)
     return _PENDING if is_away and not answers_standby else None
+
+
+def observe_slowness(
+    status: StatusReport, name: str, seen: Observation, conditions: Sequence[ConditionView]
+) -> Observation | None:
+    """Return the state of a service that seems well but answers too late for its clients, or else None.
+
+    Such a state only keeps an outage open. `conditions` are those of the other nodes.
+    """
+    slow = [
+        view
+        for view in (*status.conditions, *conditions)
+        if (view.kind, view.service) == (Kind.RESOURCE_SLOW.value, name)
+        and (view.phrase or {}).get("seconds", 0) > CLIENT_TIMEOUT_S
+    ]
+    if (hierarchy := find_hierarchy(status, name)) is None:  # One prompt instance of a pool is enough.
+        return _PENDING if {view.node for view in slow}.issuperset(seen.nodes) else None
+    tags = [view.subject for view in slow if view.node == hierarchy.owner]
+    tags += [path.tag for path in hierarchy.client_paths if path.state == "ok" and path.why]
+    if not service.interrupts_service(hierarchy.resources, tags):
+        return None
+    return _PENDING if hierarchy.maintenance is None else _IN_MAINTENANCE
 
 
 def is_kept_down(status: StatusReport, subject: Subject) -> bool:
@@ -167,7 +204,21 @@ def _observe_interruption(status: StatusReport, hierarchy: HierarchyView) -> Obs
         seen = Observation(State.UNEXPLAINED, message("clauses", clauses=refusals))
     else:
         seen = _observe_owner(hierarchy, owner)
+    seen = seen._replace(stranded=_describe_stale_nodes(status, hierarchy))
     return seen._replace(state=State.PLANNED) if is_planned else seen
+
+
+def _describe_stale_nodes(status: StatusReport, hierarchy: HierarchyView) -> Phrase | None:
+    """Return the reason why a hierarchy cannot start if only stale replicas are reachable, or else None."""
+    nodes = [node for node in status.nodes if node.name in hierarchy.nodes]
+    reachable = [node.name for node in nodes if node.standing in REACHABLE]
+    in_sync = [node for node in nodes if node.name in hierarchy.in_sync]
+    if not reachable or not in_sync or is_left_running(hierarchy):
+        return None
+    if any(node.standing in REACHABLE for node in in_sync):
+        return None
+    absences = [_describe_absence(node.name, node.standing) for node in in_sync]
+    return message("clauses", clauses=[*absences, message("incident-stale-replica", node=reachable[0])])
 
 
 def _observe_owner(hierarchy: HierarchyView, owner: str) -> Observation:
@@ -212,6 +263,11 @@ def _observe_standby(status: StatusReport, hierarchy: HierarchyView) -> Observat
     """Return whether a hierarchy that serves its clients has a standby, or why it has none."""
     if ready := service.standbys(status, hierarchy):
         return Observation(State.OK, nodes=ready)
+    operations = service.find_barring_operations(status, hierarchy)
+    if operations and hierarchy.maintenance is None:
+        return Observation(
+            State.FAILED, message("clauses", clauses=[record.problem for record in operations])
+        )
     others = {name: view for name, view in hierarchy.nodes.items() if name != hierarchy.owner}
     if not others:
         return Observation(State.OFF, message("incident-single-node"))
@@ -236,7 +292,63 @@ def _observe_standby(status: StatusReport, hierarchy: HierarchyView) -> Observat
     phrases = (phrase for view in others.values() for phrase in view.shortfall_phrases if phrase)
     has_failed = lost or any(phrase.get("id") == "shortfall-trial" for phrase in phrases)
     state = State.FAILED if has_failed else State.PLANNED if has_left else State.UNEXPLAINED
-    return Observation(state, message("clauses", clauses=causes), lost or list(others))
+    faults = _list_faults(status, hierarchy)
+    explained = list_explained(causes)
+    causes += [fault.why for fault in faults if fault.kind not in explained]
+    may_take_over = any(
+        _list_checks(others[node]).isdisjoint({CheckId.AWS_ACCESS, CheckId.CANNOT_START})
+        for node in service.list_willing(status, hierarchy)
+    )
+    why = message("clauses", clauses=causes)
+    return Observation(state, why, lost or list(others), is_certain=not may_take_over, faults=faults)
+
+
+def _list_faults(status: StatusReport, hierarchy: HierarchyView) -> list[Fault]:
+    """Return the faults of the standbys, if the owner is reachable and none of them can take over."""
+    has_owner = any(node.name == hierarchy.owner and node.standing in REACHABLE for node in status.nodes)
+    if not has_owner or hierarchy.maintenance is not None or service.has_standby(status, hierarchy):
+        return []
+    return [
+        fault
+        for node in status.nodes
+        if node.name in hierarchy.nodes and node.name != hierarchy.owner and node.maintenance is None
+        for fault in _find_faults(status, hierarchy, node)
+    ]
+
+
+def _find_faults(status: StatusReport, hierarchy: HierarchyView, node: NodeView) -> Iterator[Fault]:
+    name = node.name
+    view = hierarchy.nodes[name]
+    checks = _list_checks(view)
+    if node.standing == "lost":
+        yield Fault(FaultKind.NODE, name, _describe_absence(name, node.standing))
+    if hierarchy.in_sync and name not in hierarchy.in_sync:
+        yield Fault(
+            FaultKind.REPLICA, name, message("incident-stale-replica", node=name), may_be_planned=True
+        )
+    if node.standing not in REACHABLE:
+        return
+    # Without access to AWS, any resource or check may fail as well.
+    if service.lacks_arbiter(status, name):
+        yield Fault(FaultKind.ACCESS, name, message("incident-no-arbiter", node=name))
+    elif checks & ACCESS_CHECKS:
+        yield Fault(FaultKind.ACCESS, name, _describe_shortfalls(name, view))
+    elif view.shortfalls:
+        why = _describe_shortfalls(name, view)
+        yield Fault(FaultKind.APPLICATION, name, why, may_be_planned=CheckId.CANNOT_START not in checks)
+    elif failed := service.failed_on(hierarchy, name):
+        yield Fault(FaultKind.APPLICATION, name, describe_failure(failed[0], name, ""), may_be_planned=True)
+
+
+def _list_checks(view: HierarchyOnNode) -> set[str]:
+    """Return the IDs of the checks that a node has named with its readiness problems."""
+    return {str(phrase["check"]) for phrase in view.shortfall_phrases if phrase and "check" in phrase}
+
+
+def _describe_shortfalls(node: str, view: HierarchyOnNode) -> Phrase:
+    why = message("about", what=node, why="; ".join(view.shortfalls))
+    checks = _list_checks(view) & ACCESS_CHECKS
+    return Phrase({**why, "check": str(min(checks))}) if checks else why
 
 
 def _describe_absence(node: str, standing: str) -> Phrase:
@@ -254,7 +366,7 @@ def _describe_obstacle(status: StatusReport, hierarchy: HierarchyView, node: str
         return message("incident-no-arbiter", node=node)
     if view.lacks_quorum:
         return message("incident-no-quorum", node=node)
-    return message("about", what=node, why=view.why_not or "; ".join(view.shortfalls))
+    return message("about", what=node, why=view.why_not) if view.why_not else _describe_shortfalls(node, view)
 
 
 def _observe_pool(pool: PoolShown | None, problems: Sequence[Problem]) -> Observation:

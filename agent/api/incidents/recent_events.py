@@ -33,6 +33,13 @@ class Failure(NamedTuple):
     since: float  # Unix time
 
 
+class PlannedMove(NamedTuple):
+    """A planned move or stop of a hierarchy, which no failover has followed."""
+
+    rolled_back_by: str = ""  # the target, if it has handed the hierarchy back
+    rollback_time: float = 0.0
+
+
 class _Drill(NamedTuple):
     """A fault that a drill has injected on a node."""
 
@@ -47,6 +54,7 @@ class RecentEvents:
         self._me, self._start_time, self._same_boot = me, start_time, same_boot
         self.planned_time = 0.0  # the time of the last sign of planned work anywhere in the cluster
         self.moving = set[str]()  # the hierarchies that were stopped on purpose and are not back yet
+        self.planned_moves: dict[str, PlannedMove] = {}  # by hierarchy
         # The hierarchies that the previous agent ran here, until they are seen in service again.
         self.inherited = set(running)
         self.failing_destinations = Counter[str]()  # by node
@@ -66,6 +74,7 @@ class RecentEvents:
         if hierarchy is None:
             return None
         failure = self._find_failure(event, hierarchy)
+        self._read_move(event, hierarchy.name, failure)
         if notice.kind is Kind.OWNERSHIP_TAKEN:  # A former owner that died has logged no release.
             for node in hierarchy.nodes:
                 self._ownership.pop((node, hierarchy.name), None)
@@ -89,6 +98,15 @@ class RecentEvents:
         drill = self._drills.get(node)
         tags = ("", *(resource.tag for resource in hierarchy.resources))
         return drill is not None and time - drill.time < OVERRUN_S and drill.tag in tags
+
+    def _read_move(self, event: LoggedNotice, name: str, failure: Failure | None) -> None:
+        kind = event.notice.kind
+        if kind is Kind.MOVE_BEGUN:
+            self.planned_moves[name] = PlannedMove()
+        elif kind is Kind.FAILOVER_BEGUN and dict(event.notice.phrase or {}).get("id") == "rolling-back":
+            self.planned_moves[name] = PlannedMove(event.node, event.time)
+        elif kind in (Kind.FAILOVER_BEGUN, Kind.OWNERSHIP_LOST) or (kind is Kind.OWNERSHIP_TAKEN and failure):
+            self.planned_moves.pop(name, None)
 
     def _read_intention(self, event: LoggedNotice) -> None:
         kind, facts = event.notice.kind, dict(event.notice.phrase or {})

@@ -122,10 +122,15 @@ class IncidentReporter:
         if status.pools or any(active_balancers(status)):
             evidence = await self._backend.evidence.get(status, max_age_s=ACTIVE_INTERVAL_S)
             status = self._get_status()
+        conditions = evidence.conditions
+        if tracker.awaits_resolution and not conditions:
+            conditions, _ = await self._backend.services.conditions.collect()
+            status = self._get_status()
         logs = self._history.notices_by_node(self._last_ids)
         self._last_ids |= {node: log[-1].id for node, log in logs.items()}
         events = merge(*logs.values(), key=lambda event: event.time)
-        tracker.update(status, observe(status, evidence), events, self._context.clock.monotonic())
+        now = self._context.clock.monotonic()
+        tracker.update(status, observe(status, evidence), events, now, conditions=conditions)
 
     def _repeat_lost(self, ledger: Ledger) -> None:
         """Log the stored announcements of this node again that a crash has cut off the event log."""

@@ -7,41 +7,53 @@ Invariants:
 - A node that has opened an incident also resolves it, even if another node has already done so. Its own
   messages are delivered in order, so a delayed opening is never the last message about an incident.
 - An announcement that its node may have failed to deliver is repeated by another node, with the same ID.
-- An incident is resolved only by evidence of recovery, or by an operator's decision.
+- An incident is resolved only by evidence of recovery, or by an operator's decision. An answer that comes
+  after the clients have given up is no such evidence.
+- An open incident hides only the faults of its own kind, and their consequences (`faults`). A fault of
+  another kind gets the next ID, and its incident belongs to a series for that kind, which flaps on its own.
 - A fault keeps its ID even if a peer of 0.4.0, which cannot see it, resolves the incident too early.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
+from agent.api.analysis.lookup import find_hierarchy
+from agent.api.analysis.service_state import SERVING, service_state
 from agent.api.analysis.verdict import REACHABLE
 from agent.api.incidents import sentences
+from agent.api.incidents.faults import Fault, FaultKind, classify, list_explained
 from agent.api.incidents.ledger import Incident, Ledger, find_resolution, first_announcement
 from agent.api.incidents.observations import (
+    DOUBT_GRACE_S,
     FAILURE_GRACE_S,
     OVERRUN_S,
     REMOVED,
     Observation,
     State,
     is_kept_down,
+    observe_slowness,
     observe_unprobed,
 )
 from agent.api.incidents.recent_events import Failure, RecentEvents
 from agent.api.reports import StatusReport
 from agent.core.effects import Kind
 from agent.core.phrases import Phrase, message
+from agent.core.protocol_version import FURTHER_INCIDENTS_VERSION
 from agent.notify.incident import Announcement, Subject, Topic, read_announcement
 from agent.storage.notice_log import LoggedNotice
+from agent.system.condition_view import ConditionView
 
 TURN_S = 5.0
 SETTLE_S = 5.0  # An incident is resolved once its subject has been well for this long.
 # After this many incidents within the window, the next one needs the longer time to settle.
 FLAP_COUNT, FLAP_WINDOW_S, FLAP_SETTLE_S = 2, 900.0, 300.0
+# Planned work may leave only stale replicas for this long, as when the nodes boot in the wrong order.
+STRANDED_S = 90.0
 RECENT_S = 60.0  # An older event describes the past, such as the other side of a partition that has healed.
 # A node that falls silent this soon after an announcement may not have delivered it. The time for an opening
 # exceeds that after which a node reports a failing destination, because a lost opening pages nobody.
@@ -61,6 +73,14 @@ class _Episode:
     last_failure: Failure | None = None
     kill: Failure | None = None  # Planned work has killed an application.
 
+    def add_failure(self, failure: Failure, now: float) -> None:
+        """Record a failure that an event has proved."""
+        self.last_failure = failure
+        self.since = min(self.since, failure.since)
+        if self.failure is None:
+            self.failure = failure
+            self.failed_at = now
+
 
 @dataclass
 class _Watch:
@@ -70,6 +90,23 @@ class _Watch:
     changed_at: float
     episode: _Episode | None = None
     has_served: bool = False  # whether it has been OK since the agent started or an operator stopped it
+    stranded_at: float | None = None  # Since then, the reachable nodes have had only stale replicas.
+    planned_at: float = -math.inf  # the last time at which its state was PLANNED
+    has_recovered: bool = False  # whether the service has been well since the fault of its open outage
+    relapse: _Episode | None = None  # the interruption that has followed that recovery
+    # For each fault of a standby that no incident explains, the time at which it is an incident. The key is
+    # the fault's kind, and whether planned work can cause it.
+    fault_deadlines: dict[tuple[FaultKind, bool], float] = field(default_factory=dict)
+
+    def record(self, seen: Observation, now: float) -> None:
+        """Make `seen` the latest observation."""
+        self.seen = seen
+        if seen.state is State.PLANNED:
+            self.planned_at = now
+        if seen.stranded is None:
+            self.stranded_at = None
+        elif self.stranded_at is None:
+            self.stranded_at = now
 
 
 class IncidentTracker:
@@ -86,11 +123,22 @@ class IncidentTracker:
     @property
     def is_quiet(self) -> bool:
         """Return whether no announcement can become due unless the state changes."""
-        return all(
+        deadlines = (at for watch in self._watches.values() for at in watch.fault_deadlines.values())
+        return all(self._now > at + RECENT_S for at in deadlines) and all(
             (watch.seen.state in _WELL and watch.episode is None and not self._is_open(subject))
             or self._now - watch.changed_at > OVERRUN_S + RECENT_S
             for subject, watch in self._watches.items()
         )
+
+    @property
+    def awaits_resolution(self) -> bool:
+        """Return whether an outage is open, so that `update` needs the conditions of the other nodes."""
+        return any(subject.topic is Topic.OUTAGE and self._is_open(subject) for subject in self._watches)
+
+    @property
+    def _are_peers_current(self) -> bool:
+        """Return whether every voter could repeat any sentence of this release."""
+        return self._status.protocol_version >= FURTHER_INCIDENTS_VERSION
 
     def update(
         self,
@@ -98,8 +146,10 @@ class IncidentTracker:
         observations: Mapping[Subject, Observation],
         events: Iterable[LoggedNotice],
         now: float,
+        *,
+        conditions: Sequence[ConditionView] = (),
     ) -> None:
-        """Take note of the new events and of the current state. `now` is the monotonic time."""
+        """Take note of the new events, the current state and the peers' conditions. `now` is monotonic."""
         self._status, self._now = status, now
         for subject, seen in observations.items():
             self._watches.setdefault(subject, _Watch(seen, now))
@@ -108,7 +158,14 @@ class IncidentTracker:
         subjects = dict.fromkeys((*observations, *self._ledger.subjects()))
         self._watches = {subject: self._watches.get(subject) or _Watch(REMOVED, now) for subject in subjects}
         for subject, watch in self._watches.items():
-            self._observe(subject, watch, observations.get(subject, REMOVED))
+            seen = observations.get(subject, REMOVED)
+            if seen.state is State.OK and subject.topic is Topic.OUTAGE and self._is_open(subject):
+                seen = observe_slowness(status, subject.service, seen, conditions) or seen
+            self._observe(subject, watch, seen)
+            if subject.topic is Topic.OUTAGE:
+                self._track_relapse(subject, watch)
+            else:
+                self._track_faults(subject, watch, seen.faults)
             self._remember(subject, watch.seen)
         self._ledger.prune(self._me, {subject.service for subject in observations})
         in_turn = sorted(status.nodes, key=lambda node: (node.witness, node.name))
@@ -129,7 +186,12 @@ class IncidentTracker:
 
     def enter(self, node: str, announcement: Announcement) -> None:
         """Record that `node` has made an announcement."""
-        if self._ledger.enter(node, announcement) and (watch := self._watches.get(announcement.subject)):
+        watch = self._watches.get(announcement.subject)
+        is_resolution = self._ledger.enter(node, announcement)
+        if watch is not None and (is_resolution or announcement.series):
+            watch.has_recovered = False
+            watch.relapse = None
+        if watch is not None and is_resolution:
             watch.episode = None
             if announcement.topic is Topic.OUTAGE:
                 self._events.inherited.discard(announcement.service)
@@ -147,12 +209,13 @@ class IncidentTracker:
         if event.time > max(self._start_time, self._status.time - RECENT_S, *resolved):
             watch = self._watches[subject]
             episode = watch.episode = watch.episode or _Episode(failure.since, self._now)
-            watch.changed_at, episode.last_failure = self._now, failure
-            episode.since = min(episode.since, failure.since)
+            watch.changed_at = self._now
+            episode.add_failure(failure, self._now)
             if event.notice.kind is Kind.STOP_FORCED:
                 episode.kill = failure
-            if episode.failure is None:
-                episode.failure, episode.failed_at = failure, self._now
+            if watch.has_recovered:
+                watch.relapse = watch.relapse or _Episode(failure.since, self._now)
+                watch.relapse.add_failure(failure, self._now)
 
     def _is_premature(self, node: str, announcement: Announcement) -> bool:
         """Return whether a peer has resolved the incident of a condition that is still active here."""
@@ -176,14 +239,67 @@ class IncidentTracker:
             if watch.episode is not None and watch.episode.failure is None:
                 watch.episode = None
         elif subject.topic is Topic.STANDBY and subject.service not in self._ledger.protected:
-            seen = Observation(State.PENDING)  # A new hierarchy may need hours for its first resync.
+            # A new hierarchy may need hours for its first resync.
+            seen = Observation(State.PENDING, is_certain=seen.is_certain, faults=seen.faults)
         else:
             episode = watch.episode = watch.episode or self._begin_episode(subject, watch, seen)
             if self._is_planned(subject, episode, seen):
                 seen = seen._replace(state=State.PLANNED)
+                self._prolong_reboot(subject, episode)
         if (seen.state, seen.grace_s) != (watch.seen.state, watch.seen.grace_s):
             watch.changed_at = self._now
-        watch.seen = seen
+        watch.record(seen, self._now)
+
+    def _prolong_reboot(self, subject: Subject, episode: _Episode) -> None:
+        """Count the wait for the other nodes after a reboot as planned work, which a resync may follow."""
+        is_waiting = subject.topic is Topic.OUTAGE and episode.is_planned and episode.failure is None
+        if is_waiting and subject.service not in self._status.pools:
+            self._events.planned_time = self._status.time
+
+    def _track_relapse(self, subject: Subject, watch: _Watch) -> None:
+        """Follow a new interruption of a service that has recovered, but whose outage is still open."""
+        seen = watch.seen
+        failure = watch.relapse.failure if watch.relapse else None
+        if not self._is_open(subject) or (failure and self._is_explained(subject, failure.why)):
+            watch.has_recovered = False  # Whatever else this failure leads to is no new fault.
+            watch.relapse = None
+        elif seen.state not in (*_WELL, State.PENDING):
+            if watch.has_recovered and watch.relapse is None:
+                watch.relapse = self._begin_episode(subject, watch, seen)
+        elif failure is None:
+            watch.relapse = None
+            # Only the node that has a condition sees its end.
+            causes = self._ledger.open_causes(subject)
+            is_visible = all(why.get("node") == self._me for why in causes if why.get("condition"))
+            if seen.state is State.OK and is_visible and self._now >= watch.changed_at + SETTLE_S:
+                watch.has_recovered = True
+
+    def _track_faults(self, subject: Subject, watch: _Watch, faults: Sequence[Fault]) -> None:
+        """Start the grace period of each new fault of a standby that no open incident explains."""
+        if not faults:
+            watch.fault_deadlines = {}
+            return
+        status = self._status
+        explained = list_explained(self._ledger.open_causes(subject))
+        # The node that has caused an outage is missing as a standby, which the usual episode reports.
+        outage_kinds = classify(self._ledger.open_causes(Subject(subject.service, Topic.OUTAGE)))
+        explained |= outage_kinds & {FaultKind.NODE}
+        if subject.service not in self._ledger.protected:
+            explained |= set(FaultKind) - {FaultKind.ACCESS}
+        follows_work = min(status.time - self._events.planned_time, self._now - watch.planned_at) < RECENT_S
+        view = find_hierarchy(status, subject.service)
+        deadlines = dict[tuple[FaultKind, bool], float]()
+        for fault in faults:
+            is_drill = view is not None and self._events.is_drill(fault.node, view, status.time)
+            if fault.kind in explained or is_drill or (fault.may_be_planned and not self._is_open(subject)):
+                continue
+            key = (fault.kind, fault.may_be_planned)
+            grace_s = OVERRUN_S if fault.may_be_planned and follows_work else DOUBT_GRACE_S
+            deadlines[key] = watch.fault_deadlines.get(key, self._now + grace_s)
+        watch.fault_deadlines = deadlines
+
+    def _is_explained(self, subject: Subject, why: Phrase) -> bool:
+        return classify(why) <= list_explained(self._ledger.open_causes(subject))
 
     def _observe_crash(self, subject: Subject) -> Observation | None:
         """Return the state of a hierarchy in maintenance that a node's failure has stopped, or else None."""
@@ -198,7 +314,11 @@ class IncidentTracker:
     def _begin_episode(self, subject: Subject, watch: _Watch, seen: Observation) -> _Episode:
         status = self._status
         if subject.topic is Topic.STANDBY:
-            is_planned = seen.state is State.PLANNED or status.time - self._events.planned_time < RECENT_S
+            since_work_s = status.time - self._events.planned_time
+            well_s = self._now - watch.changed_at if watch.seen.state is State.OK else 0.0
+            # Planned work is not the cause if the standby has been well for a while after it.
+            follows_work = since_work_s < RECENT_S and min(since_work_s, well_s) < DOUBT_GRACE_S
+            is_planned = seen.state is State.PLANNED or follows_work
         else:
             is_planned = not watch.has_served and (
                 self._events.has_rebooted or subject.service in status.pools
@@ -243,14 +363,41 @@ class IncidentTracker:
                 yield self._follow_up(incident, watch)
             elif self._must_repeat(incident) or not incident.get(self._me, resolution).resolved:
                 yield resolution
-        if watch.episode is not None and not self._is_open(subject):
-            yield self._open(subject, watch, watch.episode)
+        if not self._is_open(subject):
+            opening = self._open(subject, watch, watch.episode) if watch.episode is not None else None
+            yield opening or self._open_for_faults(subject, watch)
+        elif self._are_peers_current and watch.relapse is not None:
+            yield self._open(subject, watch, watch.relapse)
+        elif self._are_peers_current:
+            yield self._open_for_faults(subject, watch)
+
+    def _open_for_faults(self, subject: Subject, watch: _Watch) -> Announcement | None:
+        """Return the opening for the faults that an incident, planned work or a first resync would hide."""
+        deadlines = watch.fault_deadlines
+        if not deadlines or not self._is_my_turn(min(deadlines.values())):
+            return None
+        view = find_hierarchy(self._status, subject.service)
+        is_serving = view is not None and service_state(self._status, view) == SERVING
+        is_down = self._is_open(Subject(subject.service, Topic.OUTAGE))
+        if not is_serving and not (is_down and self._are_peers_current):
+            return None
+        causes = [
+            fault.why
+            for fault in watch.seen.faults
+            if deadlines.get((fault.kind, fault.may_be_planned), math.inf) <= self._now + DOUBT_GRACE_S
+        ]
+        since = self._status.time - (self._now - min(deadlines.values())) - DOUBT_GRACE_S
+        why = message("clauses", clauses=causes)
+        return self._announce(subject, why, since, is_certain=watch.seen.is_certain, is_serving=is_serving)
 
     def _open(self, subject: Subject, watch: _Watch, episode: _Episode) -> Announcement | None:
         seen, failure = watch.seen, episode.failure
         why, owner, due_at = seen.why, "", episode.began_at + OVERRUN_S
         if failure is not None:
             why, owner, due_at = failure.why, failure.node, episode.failed_at
+        elif seen.state is State.PLANNED and seen.stranded is not None and watch.stranded_at is not None:
+            why = seen.stranded
+            due_at = min(due_at, watch.stranded_at + STRANDED_S)
         elif seen.state is State.PLANNED:
             why = message("incident-overrun", why=why, duration=sentences.describe_duration(OVERRUN_S))
         else:
@@ -259,25 +406,47 @@ class IncidentTracker:
         if not self._is_my_turn(due_at):
             return None
         is_certain = seen.is_certain or failure is not None
+        return self._announce(subject, why, episode.since, owner=owner, is_certain=is_certain)
+
+    def _announce(
+        self,
+        subject: Subject,
+        why: Phrase,
+        since: float,
+        *,
+        owner: str = "",
+        is_certain: bool,
+        is_serving: bool = True,
+    ) -> Announcement | None:
+        """Return the opening of the next incident, or None if an open incident explains its cause."""
+        if self._is_open(subject):
+            if not (kinds := classify(why) - list_explained(self._ledger.open_causes(subject))):
+                return None
+            why = Phrase({**why, "series": min(kinds).value})
+        # An older voter has no sentence for a standby that is merely not ready.
+        is_certain = is_certain or (subject.topic is Topic.STANDBY and not self._are_peers_current)
+        time = self._status.time
         return Announcement(
             service=subject.service,
             topic=subject.topic,
             number=self._ledger.next_number(subject),
-            since_ms=round(episode.since * 1_000),
+            since_ms=round(since * 1_000),
             time_ms=0,
             owner=owner,
             is_certain=is_certain,
             why=why,
-            what=self._describe_opening(subject, why, self._status.time, is_certain=is_certain),
+            what=self._describe_opening(subject, why, time, is_certain=is_certain, is_serving=is_serving),
         )
 
-    def _is_flapping(self, subject: Subject, opened_time: float) -> bool:
-        times = self._ledger.resolution_times(subject)
+    def _is_flapping(self, subject: Subject, opened_time: float, series: int) -> bool:
+        times = self._ledger.resolution_times(subject, series)
         return sum(opened_time - time < FLAP_WINDOW_S for time in times) >= FLAP_COUNT
 
-    def _describe_opening(self, subject: Subject, why: Phrase, time: float, *, is_certain: bool) -> Phrase:
-        what = sentences.describe_opening(subject, why, is_certain=is_certain)
-        if not self._is_flapping(subject, time):
+    def _describe_opening(
+        self, subject: Subject, why: Phrase, time: float, *, is_certain: bool, is_serving: bool = True
+    ) -> Phrase:
+        what = sentences.describe_opening(subject, why, is_certain=is_certain, is_serving=is_serving)
+        if not self._is_flapping(subject, time, why.get("series", 0)):
             return what
         return message("incident-flapping", what=what, duration=sentences.describe_duration(FLAP_SETTLE_S))
 
@@ -291,7 +460,11 @@ class IncidentTracker:
             latest = watch.episode.last_failure.why
         else:
             return opening
-        if subject.topic is Topic.STANDBY or latest in (opening.why, opening.why.get("why")):
+        if (
+            subject.topic is Topic.STANDBY
+            or opening.series
+            or latest in (opening.why, opening.why.get("why"))
+        ):
             return opening
         why = message("incident-later-cause", why=latest, earlier=Phrase(opening.why))
         what = self._describe_opening(subject, why, opening.time_ms / 1_000, is_certain=opening.is_certain)
@@ -305,20 +478,30 @@ class IncidentTracker:
         peers = [node.name for node in self._status.nodes if node.standing == "alive"]
         if watch.seen.state not in _WELL or (opening.condition and opening.why.get("node") in peers):
             return None
-        is_flapping = self._is_flapping(opening.subject, opening.time_ms / 1_000)
+        is_flapping = self._is_flapping(opening.subject, opening.time_ms / 1_000, opening.series)
         due_at = watch.changed_at + (
             FLAP_SETTLE_S if is_flapping and watch.seen.state is State.OK else SETTLE_S
         )
         is_orphan = incident.keys().isdisjoint(self._reporters)
         if not (self._now >= due_at if self._me in incident else is_orphan and self._is_my_turn(due_at)):
             return None
-        failure = watch.episode.failure if watch.episode is not None else None
+        episode = None if opening.series else watch.episode  # It belongs to the incident that opened first.
+        failure = episode.failure if episode is not None else None
         if failure is not None and (not opening.is_certain or opening.is_about_client_path):
             opening = replace(opening, is_certain=True, why=failure.why)
-        since = min(opening.since_ms / 1_000, watch.episode.since if watch.episode else math.inf)
+        since = min(opening.since_ms / 1_000, episode.since if episode else math.inf)
         length_s = max(0.0, self._status.time - (self._now - watch.changed_at) - since)
-        described = _with_kill(opening, watch.episode)
-        what = sentences.describe_resolution(described, watch.seen, length_s, is_flapping=is_flapping)
+        described = _with_kill(opening, episode)
+        move = self._events.planned_moves.get(opening.service)
+        is_rollback = move is not None and move.rollback_time >= since and self._are_peers_current
+        what = sentences.describe_resolution(
+            described,
+            watch.seen,
+            length_s,
+            is_flapping=is_flapping,
+            was_planned=move is not None,
+            rolled_back_by=move.rolled_back_by if move and is_rollback else "",
+        )
         return replace(opening, resolved=True, length_ms=round(length_s * 1_000), what=what)
 
     def _must_repeat(self, incident: Incident) -> bool:

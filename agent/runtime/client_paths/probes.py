@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import partial
 
 from agent.config.toml.host_port import HostPort
 from agent.core.enums import Health
-from agent.executor.adaptive_timeout import MAX_BUSY_WAIT_S
+from agent.executor.adaptive_timeout import CLIENT_TIMEOUT_S, MAX_BUSY_WAIT_S
 from agent.executor.probe import Probe, Symptom, Tolerance
 from agent.runtime.client_paths.targets import Target
 from recovery_kits.contract import Check, Tools
@@ -60,9 +61,17 @@ def build_probe(target: Target, tools: Tools) -> Callable[[], Awaitable[Check]]:
         tolerance = Tolerance.LATE_ANSWERS if target.is_adaptive else Tolerance.NONE
         probe = Probe(target.check, tools, through=target.endpoint, tolerance=tolerance)
         if target.may_queue and target.is_adaptive:
-            return _QueuedProbe(probe, target.endpoint).attempt
-        return probe.attempt
+            return partial(_note_lateness, _QueuedProbe(probe, target.endpoint).attempt, probe)
+        return partial(_note_lateness, probe.attempt, probe)
     return partial(_send_syn, target.endpoint)
+
+
+async def _note_lateness(attempt: Callable[[], Awaitable[Check]], probe: Probe) -> Check:
+    """Return the result of `attempt`. A success has a reason only if it came too late for a client."""
+    check = await attempt()
+    if check.health is Health.OK and probe.timeout.is_too_late:
+        return replace(check, why=f"the answer took more than {CLIENT_TIMEOUT_S:g} s")
+    return check
 
 
 async def _send_syn(endpoint: HostPort) -> Check:

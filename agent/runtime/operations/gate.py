@@ -96,12 +96,14 @@ class OperationGate:
         if reason := self.records.describe_unread():
             return f"the start waits, because {reason}"
         for record in self.records.list_open():
-            if tag in record.withheld and self.records.lacks_data(record):
+            lacks_data = self.records.lacks_data(record)
+            if tag not in record.list_barred(self.records.me, lacks_data=lacks_data):
+                continue
+            if tag in record.withheld and lacks_data:
                 return record.refusal
             if record.reformat and tag in record.reformat.blocked:
                 return f"a restore of the data is replacing the filesystem: {record.refusal}"
-            if tag in record.confined and record.is_confining and record.node != self.records.me:
-                return f"only {record.node} has all of its data, because {record.refusal}"
+            return f"only {record.node} has all of its data, because {record.refusal}"
         return ""
 
     async def check_unread(self) -> list[Shortfall]:

@@ -4,29 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import json
-import subprocess
-import sys
 from ipaddress import ip_address
 
 import msgspec
 import pytest
 
 from agent.api.analysis.service_state import health_during_restart
-from agent.api.incidents import reporter
 from agent.api.reports import StatusReport
 from agent.config.toml.host_port import HostPort
 from agent.executor.probe import Probe
 from agent.notify import notifier
-from agent.notify.incident import Announcement
 from agent.runtime import machine_identity
 from agent.runtime.client_paths import monitor
 from agent.runtime.client_paths.targets import Target
 from agent.runtime.gauges import node_metrics
-from agent.storage.notice_log import encode_notice
 from recovery_kits.contract import Check
 from recovery_kits.filesystem import FilesystemKit
-from tests.api.incidents.test_incidents import PAGER, Pager, kage
-from tests.released.checkout import ROOT, release_environment
+from tests.api.incidents.test_incidents import PAGER, kage
 from tests.support.virtual_cluster import cluster_toml, resource_toml, simulate
 from tests.support.virtual_cluster.devices import VirtualKit
 from tests.support.virtual_cluster.kernel import current_process
@@ -36,13 +30,6 @@ pytestmark = pytest.mark.slow
 ONE_PAIR = ["outage/1 open", "outage/1 resolved"]
 # The filesystem kit has this interval by default, but a short one makes the start of a stall predictable.
 CONFIG = cluster_toml() + 'check_interval = "1s"\n'
-
-
-@pytest.fixture
-def pager(monkeypatch):
-    pager = Pager()
-    monkeypatch.setattr(notifier, "open_destination", lambda *_, **__: pager)
-    return pager
 
 
 @pytest.fixture
@@ -229,39 +216,9 @@ def test_late_answer_at_new_owner_lengthens_switchover(pager, answers):
 
 
 @pytest.fixture
-def old_voter(monkeypatch):
+def old_voter(released_voter):
     """Let the code of 0.4.0 decide about b's incidents, and return the texts of its announcements."""
-    argv, said = [sys.executable, "-P", ROOT / "tests/released/incident_voter.py"], []
-    env, current = release_environment("05dac57c"), reporter.IncidentTracker
-    with subprocess.Popen(argv, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as voter:
-
-        def call(*arguments):
-            voter.stdin.write(msgspec.json.encode(arguments) + b"\n")
-            voter.stdin.flush()
-            return json.loads(voter.stdout.readline())
-
-        class OldTracker:
-            is_quiet = False
-
-            def update(self, status, _observations, events, now):
-                call("update", status, [encode_notice(event).decode() for event in events], now)
-
-            def due(self):
-                due = call("due")
-                said.extend(text for _, text in due)
-                return [msgspec.convert(item, Announcement) for item, _ in due]
-
-            def enter(self, node, announcement):
-                call("enter", node, announcement)
-
-        def create(ledger, status: StatusReport, start_time, *, same_boot):
-            if status.node != "b":
-                return current(ledger, status, start_time, same_boot=same_boot)
-            call("start", status, start_time)
-            return OldTracker()
-
-        monkeypatch.setattr(reporter, "IncidentTracker", create)
-        yield said
+    return released_voter("05dac57c", "b", protocol_version=4)
 
 
 def test_stall_that_ends_in_failover_has_one_id_with_old_voter(pager, frozen, old_voter):

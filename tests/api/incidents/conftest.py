@@ -1,0 +1,77 @@
+"""The pager, and a voter of an earlier release."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from contextlib import ExitStack
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from agent.api.incidents import reporter
+from agent.api.views.facade import Facade
+from agent.notify import notifier
+from agent.notify.incident import Announcement
+from agent.storage.notice_log import encode_notice
+from tests.api.incidents.test_incidents import Pager
+from tests.released.checkout import ROOT, release_environment
+
+
+@pytest.fixture
+def pager(monkeypatch):
+    pager = Pager()
+    monkeypatch.setattr(notifier, "open_destination", lambda *_, **__: pager)
+    return pager
+
+
+@pytest.fixture
+def released_voter(monkeypatch):
+    """Return a function that lets a release decide about a node's incidents, and returns their texts."""
+
+    def install(commit, node, *, protocol_version):
+        argv = [sys.executable, "-P", ROOT / "tests/released/incident_voter.py"]
+        environment = release_environment(commit)
+        voter = stack.enter_context(
+            subprocess.Popen(argv, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        )
+        said = []
+        current = reporter.IncidentTracker
+        real_status = Facade.status
+
+        def call(*arguments):
+            voter.stdin.write(msgspec.json.encode(arguments) + b"\n")
+            voter.stdin.flush()
+            return json.loads(voter.stdout.readline())
+
+        class OldTracker:
+            is_quiet = False
+            awaits_resolution = False
+
+            def update(self, status, _observations, events, now, conditions=()):
+                call("update", status, [encode_notice(event).decode() for event in events], now)
+
+            def due(self):
+                due = call("due")
+                said.extend(text for _, text in due)
+                return [msgspec.convert(item, Announcement) for item, _ in due]
+
+            def enter(self, node, announcement):
+                call("enter", node, announcement)
+
+        def create(ledger, status, start_time, *, same_boot):
+            if status.node != node:
+                return current(ledger, status, start_time, same_boot=same_boot)
+            call("start", status, start_time)
+            return OldTracker()
+
+        monkeypatch.setattr(reporter, "IncidentTracker", create)
+        monkeypatch.setattr(
+            Facade, "status", lambda facade: replace(real_status(facade), protocol_version=protocol_version)
+        )
+        return said
+
+    with ExitStack() as stack:
+        yield install
