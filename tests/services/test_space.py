@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from agent.core.effects import Kind
+from agent.notify import notifier
 from agent.process.runner import Runner
 from agent.runtime.agent import Agent
 from agent.services.space import gauge, monitor
@@ -19,6 +20,7 @@ from agent.services.space.records import QUIET_ROUNDS
 from agent.system.free_space import measure_space, parse_stat
 from recovery_kits.contract import Storage
 from recovery_kits.filesystem.mounts import Mount
+from tests.api.incidents.test_incidents import PAGER, Pager
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, resource_toml, simulate
 from tests.support.virtual_cluster.devices import VirtualKit
 from tests.support.virtual_cluster.kernel import current_process
@@ -185,6 +187,29 @@ def test_episode_that_begins_in_a_partition_after_a_restart_has_one_event(disks:
         cluster.network.heal()
         await wait_rounds(4)
         assert await list_events(cluster) == ["space-low"]
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(("free_mib", "is_named"), [(20, True), (90, False)])
+def test_page_of_an_outage_names_only_a_nearly_full_filesystem(
+    disks: Disks, monkeypatch: pytest.MonkeyPatch, free_mib: int, *, is_named: bool
+) -> None:
+    pager = Pager()
+    monkeypatch.setattr(notifier, "open_destination", lambda *_, **__: pager)
+
+    async def scenario(cluster: VirtualCluster) -> None:
+        disks.data = figures(free_mib)
+        disks.system["b"] = figures(20)
+        await cluster.start(cluster_toml() + PAGER)
+        await asyncio.sleep(40)
+        assert not pager.messages
+        for node in "ab":
+            cluster[node].broken.add("app-db")
+        await cluster.until(lambda: pager.messages)
+        assert pager.messages[0].text.startswith("app is down")
+        assert pager.messages[0].text.endswith(f"; {LOW}") is is_named
+        assert pager.messages[0].text.count("low on space") == is_named
 
     simulate(scenario)
 

@@ -40,6 +40,7 @@ from agent.api.incidents.observations import (
     observe_unprobed,
 )
 from agent.api.incidents.recent_events import Failure, RecentEvents
+from agent.api.incidents.space import with_exhausted_filesystem
 from agent.api.reports import StatusReport
 from agent.core.effects import Kind
 from agent.core.phrases import Phrase, message
@@ -446,6 +447,7 @@ class IncidentTracker:
         self, subject: Subject, why: Phrase, time: float, *, is_certain: bool, is_serving: bool = True
     ) -> Phrase:
         what = sentences.describe_opening(subject, why, is_certain=is_certain, is_serving=is_serving)
+        what = with_exhausted_filesystem(what, subject, self._status)
         if not self._is_flapping(subject, time, why.get("series", 0)):
             return what
         return message("incident-flapping", what=what, duration=sentences.describe_duration(FLAP_SETTLE_S))
