@@ -60,6 +60,7 @@ def test_every_verdict_message_is_used_and_gets_its_placeholders() -> None:
         "why": [each for verdict in verdicts for each in verdict.why],
         "advice": [each for verdict in verdicts for each in verdict.advice],
     }
+    said["advice"].append(Saying(id="free-space", values={"path": "/", "node": "db-01"}))  # from space.js
     for case in HEALTH_CASES.values():
         report = with_health(case.report, case.evidence)
         said["advice"] += further_advice(report)
