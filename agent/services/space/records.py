@@ -12,7 +12,7 @@ from agent.system.filesystem_view import FilesystemView
 from agent.system.free_space import Space
 from agent.system.sizes import format_bytes
 
-QUIET_ROUNDS = 10  # An episode ends after this many consecutive measurements that need no warning.
+QUIET_ROUNDS = 11  # An episode ends after this many consecutive measurements that need no warning.
 
 
 class SpaceRecord(msgspec.Struct, frozen=True, kw_only=True):
