@@ -57,6 +57,7 @@ from agent.services.outdated_data import OutdatedDataMonitor
 from agent.services.pools.coordinator import Coordinator
 from agent.services.pools.override_sync import OverrideSync
 from agent.services.scheduled_events import ScheduledEventMonitor
+from agent.services.space.monitor import SpaceMonitor
 from agent.services.topology import TopologyCollector
 from agent.services.unfinished_commands import UnfinishedCommands
 from agent.storage.notice_log import NoticeLog
@@ -114,6 +115,7 @@ RESTARTABLE: dict[str, tuple[object, str]] = {
     "account drift": (AccountMonitor, "run"),
     "unused routes": (UnusedRoutes, "run"),
     "store check": (StoreCheck, "run"),
+    "free space": (SpaceMonitor, "run"),
     "operations": (OperationRecords, "run"),
     "footprints": (Footprints, "run"),
     "unfinished commands": (UnfinishedCommands, "run"),
