@@ -46,7 +46,7 @@ class DamagedDocumentError(msgspec.DecodeError):
 
 @dataclass(frozen=True)
 class Document(Generic[T]):
-    """What is known about a stored file. It has a content only if it is valid."""
+    """The result of reading a stored file. It has a content only if the file is valid."""
 
     path: Path
     state: DocumentState

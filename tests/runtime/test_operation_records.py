@@ -444,5 +444,6 @@ async def test_peer_that_missed_the_end_of_a_record_is_informed_when_it_returns(
     async with polling(node, monkeypatch) as exchanges:
         await node.records.abandon([RUNNING])
         await until(lambda: len(exchanges) > 3)
+        assert not any("c" in peers for peers in exchanges)
         node.peers["c"] = PeerStanding.ALIVE
         await until(lambda: ["c"] in exchanges)

@@ -271,3 +271,6 @@ def test_filesystem_that_reports_no_inodes_has_enough_of_them(tmp_path, monkeypa
     disk = SimpleNamespace(f_frsize=1_000, f_blocks=1_000, f_bavail=100, f_files=0, f_favail=0)
     monkeypatch.setattr(os, "statvfs", lambda _: disk)
     require_room(tmp_path, {"/data": Usage(1, 11)})
+    disk.f_files = 100  # The same count of free inodes now means that all are in use.
+    with pytest.raises(StepError):
+        require_room(tmp_path, {"/data": Usage(1, 11)})
