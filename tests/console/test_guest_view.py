@@ -53,7 +53,7 @@ phase picture planned_by policy pool pools preferred_address quorum reached read
 role rule service services severity silent source standing state switchback table tag tags target tone
 to unheard until untrusted_proxy up user values verb version workers zone
 changes returns_to withheld
-backup blocked from_cluster restored undo
+backup blocked from_cluster restored undo label
 forward
 """
 SCRIPT = f"""#!/bin/sh

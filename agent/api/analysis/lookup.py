@@ -20,6 +20,11 @@ def find_hierarchy(status: StatusReport, name: str) -> HierarchyView | None:
     return hierarchy_of_resource(status, name)
 
 
+def find_label(hierarchy: HierarchyView, tag: str) -> str:
+    """Return the name that says what the resource `tag` is, or the tag if the report has no such name."""
+    return next((view.label for view in hierarchy.resources if view.tag == tag and view.label), tag)
+
+
 def require_hierarchy(status: StatusReport, name: str) -> HierarchyView:
     """Return the hierarchy that has the given name or resource tag. Raise `ApiError` if there is none."""
     hierarchy = find_hierarchy(status, name)

@@ -81,6 +81,7 @@ class ResourceView(msgspec.Struct, frozen=True, kw_only=True):
     notify_only: bool = False  # A failure is only reported.
     is_address: bool = False  # The resource only directs clients to its node.
     has_footprint: bool = False  # This node knows a port or a process that identifies a script's application.
+    label: str = ""  # The name for display, such as "PostgreSQL (shop-server)". Empty from an older agent.
 
 
 class WaitView(msgspec.Struct, frozen=True, kw_only=True):

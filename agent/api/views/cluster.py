@@ -43,6 +43,7 @@ from agent.executor.probe import is_negative_result
 from agent.i18n import in_english
 from agent.runtime.known_shortfalls import KnownProblem
 from agent.system.clock import boottime_ms
+from agent.system.resource_labels import label_resource
 
 
 def node_view(agent: ReportSource, node: Node, name: NodeId) -> NodeView:
@@ -145,6 +146,7 @@ def hierarchy_view(
                 notify_only=resource.notify_only,
                 is_address=resource.is_address,
                 has_footprint=agent.footprint_of(spec.name, resource.tag) is not None,
+                label=_label(agent.config, spec, resource.tag),
             )
             for resource in reversed(spec.resources)
         ],
@@ -219,6 +221,11 @@ def _readiness_of(
         return ReadinessState.NOT_READY, problems or [KnownProblem(in_english(pending), pending)]
     is_older = name != agent.me and node.state.peers[name].vocabulary < READINESS_VERSION
     return None if is_older else state or ReadinessState.UNKNOWN, []
+
+
+def _label(config: Config, spec: Hierarchy, tag: Tag) -> str:
+    setup = config.resources.get(tag)
+    return label_resource(tag, setup.kit, setup.parameters.get(spec.nodes[0])) if setup else tag
 
 
 def service_addresses(config: Config, spec: Hierarchy, owner: NodeId | None) -> list[str]:
