@@ -8,6 +8,7 @@ import msgspec
 
 from agent.api.reports.commands import TaskView
 from agent.pools.reports import PolicyStatus, PoolShown
+from agent.system.causes import Cause
 from agent.system.condition_view import ConditionView
 from agent.system.filesystem_view import FilesystemView
 from agent.system.operation_record import OperationRecord
@@ -349,6 +350,9 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True):
     protocol_version: int = 0
     operations: list[OperationRecord] = []  # The guided operations that are running or were interrupted.
     filesystems: list[FilesystemView] = []  # The protected filesystems and the system disks, since 0.7.0.
+    # What each node has found out about its failing, recovering or waiting resources, since 0.7.0. An entry
+    # has one node and one resource, and lasts until the fault is over.
+    diagnoses: list[Cause] = []
     health: HealthReport | None = None  # None in the response to `GET /v1/status`, which queries no peer.
 
 
