@@ -225,6 +225,7 @@ class ClientPathReport:
     result: str  # see `agent.runtime.client_paths.monitor`
     why: str = ""
     returns_to: NodeId | None = None  # set by the owner while a failed path may reverse the last move
+    is_local: bool = False  # set by the owner if an unverified port serves only its own node
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -174,6 +174,7 @@ NEW_FIELDS: dict[tuple[type, str], int] = {
     (Report, "dismissed"): FIRST_VERSION,
     (Report, "client_paths"): FIRST_VERSION,
     (ClientPathReport, "returns_to"): FIRST_VERSION,
+    (ClientPathReport, "is_local"): FIRST_VERSION,  # It is only displayed, and the result stays "unverified".
     (Report, "stopping"): FIRST_VERSION,
     (Report, "departing"): FIRST_VERSION,
     (Report, "store_failed"): FIRST_VERSION,

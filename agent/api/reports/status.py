@@ -232,6 +232,8 @@ class ClientPathView(msgspec.Struct, frozen=True, kw_only=True):
     state: str
     why: str = ""
     returns_to: str | None = None  # On the owner's paths: the former owner, while a return is possible.
+    # The path is unverified because its port listens only on loopback, for another resource. Since 0.7.0.
+    is_local: bool = False
 
 
 class MoveView(msgspec.Struct, frozen=True, kw_only=True):

@@ -168,6 +168,7 @@ def hierarchy_view(
                 state=path.result,
                 why=path.why,
                 returns_to=path.returns_to,
+                is_local=path.is_local,
             )
             for prober, path in agent.client_paths.results(spec)
         ],

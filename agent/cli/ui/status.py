@@ -293,6 +293,8 @@ def resource_remarks(hierarchy: HierarchyView, mirrors: Sequence[MirrorReport]) 
 def _client_path_remarks(hierarchy: HierarchyView) -> Iterator[Cell]:
     catalogue, unverified = texts(language()), dict[str, list[str]]()
     for path in hierarchy.client_paths:
+        if path.is_local:
+            continue
         if path.state == "unverified":
             unverified.setdefault(path.address, []).append(path.node)
         elif path.state in {"failed", "unknown"}:
@@ -304,6 +306,9 @@ def _client_path_remarks(hierarchy: HierarchyView) -> Iterator[Cell]:
             catalogue.fill(catalogue.page["client-path-unverified"], {"address": address, "nodes": nodes}),
             "dim",
         )
+    local = ((path.tag, path.address.rpartition(":")[2]) for path in hierarchy.client_paths if path.is_local)
+    for tag, port in dict.fromkeys(local):
+        yield Cell(catalogue.fill(catalogue.page["client-path-local"], {"tag": tag, "port": port}), "dim")
 
 
 def has_stale_replica(hierarchy: HierarchyView) -> bool:

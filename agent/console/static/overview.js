@@ -32,12 +32,13 @@ function errors(status, hierarchy) {
   return [headlineProblem(status, hierarchy)?.values.error, ...failed].filter(Boolean).slice(0, MAX_ERRORS);
 }
 
-/** Return a text for each client path that has a fault, and one for each address that is unverified. */
+/** Return a text for each client path that has a fault, and one for each unverified address and each local port. */
 function clientPathTexts({ client_paths: paths = [] }) {
-  const unverified = paths.filter(({ state }) => state === "unverified");
+  const unverified = paths.filter(({ state, is_local: isLocal }) => state === "unverified" && !isLocal);
   return [
     ...paths.filter(({ state }) => ["failed", "unknown"].includes(state)).map(({ node, address, why }) => `${node} → ${address}${t("colon")}${why}`),
     ...new Set(unverified.map(({ address }) => t("client-path-unverified", { address, nodes: unverified.filter((path) => path.address === address).map(({ node }) => node) }))),
+    ...new Set(paths.filter((path) => path.is_local).map(({ tag, address }) => t("client-path-local", { tag, port: address.split(":").at(-1) }))),
   ];
 }
 

@@ -11,6 +11,7 @@ Invariants:
 - A result counts only while the resource and the hierarchy's addresses stay in service on the same owner.
   The separate probes during an operator's restart raise no alarm, and end at their first failure.
 - A standby's failed probe counts only while the owner's heartbeats arrive. A lost node has its own alarm.
+- A local port is only shown differently. It stays unverified, and is probed like any other.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from agent.core.node import Node
 from agent.core.phrases import message
 from agent.core.policy import maintenance, reachability
 from agent.core.protocol_version import CLIENT_PATH_VERSION, RESTART_PROBE_VERSION
+from agent.runtime.client_paths.local_ports import listens_only_on_loopback, serves_another_resource
 from agent.runtime.client_paths.probes import build_probe
 from agent.runtime.client_paths.returns import MoveReturns
 from agent.runtime.client_paths.targets import Target, find_targets
@@ -161,10 +163,19 @@ class ClientPathMonitor:
 
     def results(self, spec: Hierarchy) -> list[tuple[NodeId, ClientPathReport]]:
         """Return each current result for a hierarchy together with its prober, the owner's first."""
-        return [
+        results = [
             (path.prober, found or path.report(PENDING))
             for path in self._paths(spec)
             if (found := self._reported(path)) or path.key in self._verified.keys
+        ]
+        # Only the owner sees the listeners, so its finding also applies to the standby's path.
+        local = {(report.tag, report.host, report.port) for _, report in results if report.is_local}
+        if not local:
+            return results
+        local -= {(key.tag, key.host, key.port) for key in self._verified.keys}
+        return [
+            (prober, replace(report, is_local=(report.tag, report.host, report.port) in local))
+            for prober, report in results
         ]
 
     async def run(self) -> None:
@@ -478,7 +489,7 @@ class ClientPathMonitor:
             failures += 1
             self._set_failing(path, is_failing=check.health is Health.FAILED)
             if path.key not in self._verified.keys:
-                self._record(path, UNVERIFIED, check)
+                self._record(path, UNVERIFIED, check, is_local=await self._is_local(path))
                 await asyncio.sleep(UNVERIFIED_INTERVAL_S if failures >= INITIAL_CONFIRMATIONS else 0)
             elif failures >= (INITIAL_CONFIRMATIONS if path.key.remote and is_pending else confirmations):
                 self._record(
@@ -488,13 +499,24 @@ class ClientPathMonitor:
                     clock.boottime_ms() - failing_since,
                 )
 
+    async def _is_local(self, path: _Path) -> bool:
+        """Return whether this node runs a target whose port serves only another resource, on loopback."""
+        specs = (spec for spec in self._node.state.cluster.hierarchies if spec.name == path.hierarchy)
+        return (
+            not path.key.remote
+            and any(serves_another_resource(spec, path.target.tag) for spec in specs)
+            and await listens_only_on_loopback(path.target.endpoint.port)
+        )
+
     def _has_heard(self, node: NodeId, *, since: Instant) -> bool:
         peer = self._node.state.peers.get(node)
         return peer is None or any(path.heard_at >= since for path in peer.paths.values())
 
-    def _record(self, path: _Path, result: str, check: Check, failing_ms: int = 0) -> None:
+    def _record(
+        self, path: _Path, result: str, check: Check, failing_ms: int = 0, *, is_local: bool = False
+    ) -> None:
         """Store a changed result, and raise or end the alarm."""
-        report = path.report(result, shorten_reason(self._redact(check.why)))
+        report = replace(path.report(result, shorten_reason(self._redact(check.why))), is_local=is_local)
         if self._results.get(path) == report:
             return
         self._results[path] = report

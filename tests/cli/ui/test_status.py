@@ -272,6 +272,15 @@ def test_notes_are_left_to_doctor_unless_quorum_is_unsafe(
     assert ("warning: advice" in text, "kage doctor" in text) == (is_shown, not is_shown)
 
 
+def test_local_port_is_listed_once_and_not_as_unverified() -> None:
+    report = with_client_path("unverified")
+    paths = report.hierarchies[0].client_paths
+    paths[:] = [structs.replace(paths[0], node=node, is_local=True) for node in ("db-01", "db-02")]
+    text = render_page(page_of(report, terminal=False), terminal=False)
+    assert text.count("port 80 of cyss_cbgrn is local") == 1
+    assert "unverified" not in text
+
+
 @pytest.mark.parametrize(
     ("state", "line"), [("failed", "from db-02: refused"), ("unverified", "is unverified from db-02")]
 )

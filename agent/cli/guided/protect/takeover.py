@@ -53,7 +53,7 @@ def describe_firewalls(cluster: Cluster, view: HierarchyView, port: int | None) 
     if view.owner is None or len(view.nodes) < 2:
         return
     addresses = {node: str(node_address(cluster, node)) for node in view.nodes}
-    ports = {int(path.address.rpartition(":")[2]) for path in view.client_paths}
+    ports = {int(path.address.rpartition(":")[2]) for path in view.client_paths if not path.is_local}
     for number in sorted(ports | ({port} if port else set())):
         try:
             yield from describe_standby_ports(addresses, view.owner, number, PORT_TIMEOUT_S)
