@@ -15,6 +15,7 @@ from itertools import zip_longest
 
 from msgspec.structs import replace
 
+from agent.api.analysis.causes import find_causes
 from agent.api.analysis.headlines import with_problem_headline
 from agent.api.analysis.lookup import RUNNING_STATES, find_hierarchy, is_restarting
 from agent.api.analysis.quorum_loss import count_voters
@@ -67,6 +68,11 @@ def add_health(status: StatusReport, evidence: Evidence) -> StatusReport:
 
 def compute_health(status: StatusReport, evidence: Evidence) -> HealthReport:
     """Return the health of the cluster and of each service. The hierarchies must already have verdicts."""
+    health = _assess(status, evidence)
+    return replace(health, causes=find_causes(status, health, evidence))
+
+
+def _assess(status: StatusReport, evidence: Evidence) -> HealthReport:
     if status.may_be_clone:
         services = dict.fromkeys([*(view.name for view in status.hierarchies), *status.pools], UNKNOWN)
         return HealthReport(state=UNKNOWN, services=services, problems=[*_condition_problems(status, ())])

@@ -186,6 +186,43 @@ class Problem(Saying, frozen=True, kw_only=True):
     condition: ConditionView | None = None  # The source of the value `text`, with its translatable form.
 
 
+class Statement(Saying, frozen=True, kw_only=True):
+    """A translatable clause, whose ID belongs to the given section of the catalogues.
+
+    A text of the section "headline" completes "NAME is ...", with the value `name`.
+    """
+
+    section: str  # "headline" | "why" | "problem" | "cause"
+    # The ID of a text of the section "page" that encloses the clause as the value `cause`, or "".
+    frame: str = ""
+
+
+class Explained(msgspec.Struct, frozen=True, kw_only=True):
+    """The parts of a status report that an entry of `health.causes` accounts for, and a display may fold."""
+
+    problems: list[int] = []  # Indexes into `health.problems`.
+    warnings: list[str] = []  # Entries of `warnings`.
+    reasons: dict[str, list[int]] = {}  # Indexes into `verdict.why`, by hierarchy.
+    tags: list[str] = []  # The resources whose `why` and failed client paths repeat the cause.
+
+
+class CauseEntry(msgspec.Struct, frozen=True, kw_only=True):
+    """One fault with its consequences and its remedy, computed by `agent.api.analysis.causes`.
+
+    Its sentence is "EFFECT, because CAUSE", or the cause alone if `effect` is None.
+    """
+
+    kind: str  # The kind of fault, such as "aws-denied". It does not change with a retry or a new wording.
+    state: str  # The health state that the fault causes.
+    services: list[str] = []  # The affected hierarchies and managed pools.
+    nodes: list[str] = []  # The nodes that have the fault.
+    effect: Statement | None = None
+    cause: Statement
+    consequences: list[Statement] = []
+    advice: Advice | None = None
+    explains: Explained = Explained()
+
+
 class QuorumView(msgspec.Struct, frozen=True, kw_only=True):
     """The voters, including the arbiter, and how many of them the reporting node can reach."""
 
@@ -201,6 +238,7 @@ class HealthReport(msgspec.Struct, frozen=True, kw_only=True):
     services: dict[str, str]  # The state of each hierarchy and managed pool.
     problems: list[Problem]  # Worst first.
     quorum: QuorumView | None = None  # None with quorum "none".
+    causes: list[CauseEntry] = []  # Worst first, since 0.7.0. Empty if the cluster is healthy.
 
 
 class VoteView(msgspec.Struct, frozen=True, kw_only=True):
