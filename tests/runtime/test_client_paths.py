@@ -49,8 +49,19 @@ async def listening_at_vip(port):
 
 
 async def until_paths(node, **expected):
+    """Wait until a node has the expected result of each prober, and remembers the paths that work.
+
+    A node remembers a peer's result in its next update. A move before that would leave the path unverified.
+    """
     spec = node.agent.config.cluster.hierarchies[0]
-    await until(lambda: {by: path.result for by, path in node.agent.client_paths.results(spec)} == expected)
+    paths = node.agent.client_paths
+
+    def is_settled():
+        results = {prober: report.result for prober, report in paths.results(spec)}
+        working = {path.key for path in paths._paths(spec) if results.get(path.prober) == "ok"}
+        return results == expected and working <= paths._verified.keys
+
+    await until(is_settled)
 
 
 def state_seen_by(node):
@@ -196,7 +207,6 @@ async def test_detected_port_is_still_probed_when_new_owner_uses_another(tmp_pat
             async with listening_at_vip(first.port) as public:
                 await until_b_stands_by(a)
                 await until_paths(b, a="ok", b="ok")
-                await until(lambda: len(b.agent.client_paths._verified.keys) == 2)
                 assert not public.requests
             await a.agent.command(BringInService(hierarchy=NAME, node=PEER))
             await until(lambda: b.agent.context.cluster.owner_of(NAME) == PEER)
