@@ -76,6 +76,7 @@ ALLOWED = {
         "agent.system.file_labels",
         "agent.system.manual",
         "agent.system.package_hints",
+        "agent.system.quotations",
         "agent.system.unit_properties",
         "agent.system.procfs",
         "agent.decoding",

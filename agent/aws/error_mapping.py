@@ -20,6 +20,10 @@ from botocore.exceptions import (
 from botocore.parsers import ResponseParserError
 
 from agent.aws.errors import CREDENTIALS_HINT, AwsError, AwsFault, error_from_response
+from agent.system.quotations import find_element
+
+# botocore's own text quotes the whole body.
+_UNREADABLE = "the response is not in the format of the AWS API, so a proxy may have sent it"
 
 
 @contextlib.contextmanager
@@ -39,6 +43,9 @@ def translate_errors(service: str, operation: str, role: str | None = None) -> I
         details = error.response.get("Error", {})
         status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
         code, text = details.get("Code", "?"), details.get("Message", "")
+        if code == str(status):  # botocore expected JSON, and has passed on the whole body.
+            code = find_element(text, "Code") or code
+            text = find_element(text, "Message") or text
         raise error_from_response(service, operation, code, text=text, status=status, role=role) from error
     except HTTPClientError as error:
         cause = error.kwargs.get("error")
@@ -48,9 +55,8 @@ def translate_errors(service: str, operation: str, role: str | None = None) -> I
         raise AwsError(AwsFault.NETWORK, operation, code, text=text, role=role) from error
     except (BotoCoreError, ResponseParserError) as error:
         kind, step = _classify_botocore_error(error)
-        raise AwsError(
-            kind, operation, type(error).__name__, text=str(error), step=step, role=role
-        ) from error
+        text = _UNREADABLE if isinstance(error, ResponseParserError) else str(error)
+        raise AwsError(kind, operation, type(error).__name__, text=text, step=step, role=role) from error
     except Exception as error:
         raise AwsError(
             AwsFault.NETWORK,

@@ -8,6 +8,8 @@ from __future__ import annotations
 import re
 from enum import Enum
 
+from agent.system.quotations import replace_bodies
+
 
 class AwsFault(Enum):
     """The category of a failed AWS call, available as `AwsError.kind`."""
@@ -89,6 +91,11 @@ _DECODE_HINT = (
     "[if the IAM policy allows this call, suspect a service control policy (SCP); "
     "`aws sts decode-authorization-message` shows the denying statement]"
 )
+_DENIAL = re.compile(
+    r"User: (?P<user>\S+) is (?P<denial>not authorized to perform: \S+)"
+    r"(?: on resource: (?P<resource>\S+))?(?P<reason>.*)",
+    re.DOTALL,
+)
 
 
 class AwsError(Exception):
@@ -103,6 +110,7 @@ class AwsError(Exception):
         self, kind: AwsFault, operation: str, code: str, text: str, step: str = "", role: str | None = None
     ) -> None:
         call = f"{operation} as {role}" if role else operation
+        text = replace_bodies(text)
         super().__init__(f"{call}: {code}: {text.strip()}" + (f" ({step})" if step else ""))
         self.kind, self.operation, self.code, self.text = kind, operation, code, text.strip()
         self.step = step  # the suggested fix for the operator, or ""
@@ -144,7 +152,19 @@ def error_from_response(
             step = SCP_REMEDY
         elif "Encoded authorization" in text and not re.search("explicit deny|because no ", text):
             text += f" {_DECODE_HINT}"
+        text = _lead_with_denial(text)
     return AwsError(kind, operation, code, text=text, step=step, role=role)
+
+
+def _lead_with_denial(text: str) -> str:
+    """Reorder AWS's message so that the denied action and the reason precede the long ARNs."""
+    if (found := _DENIAL.search(text)) is None:
+        return text
+    reason, marker, encoded = found["reason"].partition("Encoded authorization")
+    denial = f"{found['denial']}{reason}".rstrip(". ")
+    subjects = ", ".join(f"{name} {found[name].rstrip('.')}" for name in ("user", "resource") if found[name])
+    # The encoded message has hundreds of characters, and matters only if AWS gives no reason.
+    return f"{denial} ({subjects})" + (f". {marker}{encoded}" if _DECODE_HINT in encoded else "")
 
 
 def _classify_response(

@@ -6,9 +6,10 @@ keeps the two equal.
 
 from __future__ import annotations
 
-from agent.core.messages import shorten_reason
+from agent.core.messages import MAX_REASON_LENGTH, shorten_reason
 from agent.core.phrases import Phrase, map_values
 
+_MIN_QUOTATION_LENGTH = 40
 TEXTS = {
     "unfit-unlisted": "the node is not in the hierarchy's list of nodes",
     "unfit-probing": "the node's agent is still checking which resources are running",
@@ -79,6 +80,15 @@ TEXTS = {
 def describe(reason: Phrase | None) -> str:
     """Return the English text of a reason, or "" if there is none."""
     return "" if reason is None else _render(reason)
+
+
+def describe_briefly(reason: Phrase | None) -> str:
+    """Return the English text of a reason for a report. A quotation is cut before the command after it."""
+    text = describe(reason)
+    if len(text) > MAX_REASON_LENGTH and reason is not None and (why := _render(reason.get("why", ""))):
+        room = max(MAX_REASON_LENGTH - (len(text) - len(why)), _MIN_QUOTATION_LENGTH)
+        text = _render({**reason, "why": shorten_reason(why, room)})
+    return shorten_reason(text)
 
 
 def shorten_values(reason: Phrase) -> Phrase:

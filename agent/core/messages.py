@@ -118,17 +118,17 @@ class VoteState:
     vote: VoteRecord | None = None  # the sender's durable vote, which is also a grant to its candidate
 
 
-def shorten_reason(reason: str) -> str:
-    """Shorten a reason to `MAX_REASON_LENGTH` characters by replacing its middle with an ellipsis.
+def shorten_reason(reason: str, max_length: int = MAX_REASON_LENGTH) -> str:
+    """Shorten a reason to `max_length` characters by cutting its end, if possible between two words.
 
-    The end is preserved because it usually contains the cause of a program's failure or a suggested command.
+    A gap in the middle could reverse the meaning. A reason must therefore begin with its decisive part.
     """
-    if len(reason) <= MAX_REASON_LENGTH:
+    if len(reason) <= max_length:
         return reason
-    ellipsis, head = " … ", reason[: MAX_REASON_LENGTH // 2]
-    head = head.rpartition(" ")[0] or head
-    tail = reason[len(head) + len(ellipsis) - MAX_REASON_LENGTH :]
-    return head + ellipsis + (tail.partition(" ")[2] or tail)
+    ellipsis = " …"
+    head = reason[: max_length - len(ellipsis) + 1]
+    words = head.rpartition(" ")[0]
+    return (words if len(words) >= max_length // 2 else head[:-1]) + ellipsis
 
 
 @dataclass(frozen=True, kw_only=True)

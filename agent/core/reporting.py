@@ -5,8 +5,8 @@ from __future__ import annotations
 from agent.core import identity_conflicts
 from agent.core.context import NodeContext
 from agent.core.ids import HierarchyId, Instant
-from agent.core.ineligibility import describe, shorten_values
-from agent.core.messages import HierarchyReport, Report, shorten_reason
+from agent.core.ineligibility import describe_briefly, shorten_values
+from agent.core.messages import HierarchyReport, Report
 from agent.core.model import VoterList
 from agent.core.policy import (
     definitions,
@@ -71,7 +71,7 @@ def build_hierarchy_report(context: NodeContext, name: HierarchyId, at: Instant)
         phase=machine.phase,
         probed=machine.probed,
         eligible=not ineligible_reason,
-        why_not=shorten_reason(describe(ineligible_reason)),
+        why_not=describe_briefly(ineligible_reason),
         phrase=shorten_values(ineligible_reason) if ineligible_reason is not None else None,
         ready=machine.state.readiness,
         waits_for=machine.state.candidacy.waits_for,

@@ -50,7 +50,8 @@ SPAWN_PAUSE_S = 0.01
 # check may hang as well, and must not hold up the recovery.
 DIAGNOSIS_TIMEOUT_S, HUNG_DIAGNOSIS_TIMEOUT_S = 10.0, 1.0
 # The maximum length of a failure detail in characters, and how many of those are taken from its start.
-MAX_DETAIL_CHARS, DETAIL_HEAD_CHARS = 2_000, 200
+MAX_DETAIL_CHARS = 2_000
+DETAIL_HEAD_CHARS = 200  # Unused, but released.
 
 # Actions that report UNKNOWN instead of FAILED if the host runs out of memory, descriptors or disk space, so
 # that the shortage causes no failover. A remove is excluded, because nothing would follow an unknown result.
@@ -468,13 +469,8 @@ def _exception_notes(task: asyncio.Task[Check]) -> list[str]:
 
 
 def _truncate(detail: str) -> str:
-    """Truncate a long failure detail in the middle.
-
-    The start names the operation that failed, and the end usually gives the cause.
-    """
-    if len(detail) <= MAX_DETAIL_CHARS:
-        return detail
-    return f"{detail[:DETAIL_HEAD_CHARS]} … {detail[-(MAX_DETAIL_CHARS - DETAIL_HEAD_CHARS - 3) :]}"
+    """Cut a long failure detail at its end."""
+    return detail if len(detail) <= MAX_DETAIL_CHARS else f"{detail[: MAX_DETAIL_CHARS - 1]}…"
 
 
 async def _perform(

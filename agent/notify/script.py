@@ -9,9 +9,11 @@ from agent.config.schema.notify import ScriptParameters
 from agent.notify.contract import NotSentError
 from agent.notify.message import NoticeMessage, one_line
 from agent.system.command import run
+from agent.system.quotations import join_decisive_first, replace_bodies
 from agent.system.text import shell_word
 
-MAX_OUTPUT_LENGTH = 200  # the number of trailing output characters that are included in an error
+MAX_OUTPUT_LENGTH = 200  # the number of output characters that are included in an error
+_QUOTED_LINES = 5
 
 
 class ScriptDestination:
@@ -44,7 +46,11 @@ class ScriptDestination:
                 "increase the destination's `timeout`, or make the program finish sooner",
             )
         if result.code != 0:
-            output = (
-                one_line(redact(result.output, self._secrets).strip()[-MAX_OUTPUT_LENGTH:]) or "(no output)"
-            )
+            output = self._quote(result.output) or "(no output)"
             raise NotSentError(f"{name} exited with code {result.code}: {output}")
+
+    def _quote(self, output: str) -> str:
+        # The second masking covers a secret that a document had escaped.
+        masked = redact(replace_bodies(redact(output, self._secrets)), self._secrets)
+        lines = [line for line in masked.splitlines() if line.strip()]
+        return one_line(join_decisive_first(lines[-_QUOTED_LINES:]), MAX_OUTPUT_LENGTH)

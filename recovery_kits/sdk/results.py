@@ -9,6 +9,7 @@ from typing import Literal, get_args
 
 from agent.core.enums import Health
 from agent.core.phrases import Phrase
+from agent.system.quotations import join_decisive_first, replace_bodies
 
 # A category of host objects that a resource can provide or need. See `Kit.brings` and `Kit.looks_at`.
 Part = Literal["files", "disks", "network devices"]
@@ -19,11 +20,12 @@ LAST_LINES = 5  # The number of trailing output lines that an error message show
 def last_lines(output: str) -> str:
     """Return the last non-blank lines of a command's output, which usually explain its error.
 
-    A usage text that follows the error, as mkfs prints it, is left out.
+    A usage text that follows the error, as mkfs prints it, is left out. A long result begins with its
+    decisive line, and an XML, HTML or JSON document is replaced with its message.
     """
-    lines = [line.strip() for line in output.splitlines() if line.strip()]
-    lines = list(takewhile(lambda line: not line.lower().startswith("usage:"), lines)) or lines
-    return "; ".join(lines[-LAST_LINES:])
+    lines = [line for line in replace_bodies(output).splitlines() if line.strip()]
+    lines = list(takewhile(lambda line: not line.lstrip().lower().startswith("usage:"), lines)) or lines
+    return join_decisive_first(lines[-LAST_LINES:])
 
 
 class KitError(Exception):

@@ -181,7 +181,7 @@ async def test_kit_result_or_exception_maps_to_outcome(
 
 
 @on_loop
-async def test_long_detail_is_truncated_keeping_head_and_tail() -> None:
+async def test_long_detail_is_cut_at_its_end() -> None:
     async with action_harness(
         raising(KitError("t", "restore", "it failed: " + "x" * 100_000 + "the end"))
     ) as each:
@@ -189,7 +189,7 @@ async def test_long_detail_is_truncated_keeping_head_and_tail() -> None:
         _, detail = await each.wait_result()
         assert len(detail) == module.MAX_DETAIL_CHARS
         assert detail.startswith("it failed: ")
-        assert detail.endswith("the end")
+        assert detail.endswith("x…")
 
 
 @on_loop

@@ -9,8 +9,10 @@ import itertools
 from agent.core.effects import Kind
 from agent.core.enums import Action, ResourceState
 from agent.core.events import Suspected
+from agent.core.ineligibility import describe_briefly
 from agent.core.messages import MAX_REASON_LENGTH, shorten_reason
 from agent.core.model import Heartbeat
+from agent.core.phrases import message
 from tests.core.queries import ineligibility, notices_of_kind, resource_state, start_times
 from tests.core.reference import (
     CYDE,
@@ -41,14 +43,19 @@ from tests.simulated.script import (
 from tests.simulated.world import World
 
 
-def test_long_reason_is_shortened_in_middle_at_word_boundaries() -> None:
-    why = "restore exited with 1: Traceback " + 'File "start.py", line 12, in main ' * 8 + "KeyError: 'port'"
-    told = shorten_reason(why)
-    head, tail = told.split(" … ")
-    assert len(told) <= MAX_REASON_LENGTH
-    assert head.startswith("restore exited with 1: ")
-    assert tail.endswith("KeyError: 'port'")
-    assert {*head.split(), *tail.split()} <= set(why.split())
+def test_long_reason_keeps_the_command_after_its_quotation() -> None:
+    text = describe_briefly(message("unfit-force-quorum", why="no quorum " * 30, command="kage quorum force"))
+    assert len(text) <= MAX_REASON_LENGTH
+    assert text.startswith("no quorum no quorum")
+    assert text.endswith("run: kage quorum force")
+
+
+def test_long_reason_is_cut_only_at_its_end_between_words() -> None:
+    why = "the role is not authorized to do this " * 8
+    shortened = shorten_reason(why)
+    assert len(shortened) <= MAX_REASON_LENGTH
+    assert shortened.endswith(" …")
+    assert why.startswith(shortened.removesuffix("…"))
     assert shorten_reason(why[:MAX_REASON_LENGTH]) == why[:MAX_REASON_LENGTH]
     assert len(shorten_reason("x" * 300)) == MAX_REASON_LENGTH
 
