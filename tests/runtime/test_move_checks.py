@@ -9,6 +9,8 @@ import pytest
 
 from agent.cli import exits
 from agent.core.messages import Maintain, Maintenance
+from agent.runtime.planned_moves import PlannedMoves
+from agent.runtime.stop_obstacles import Obstacle
 from recovery_kits.contract import Finding
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, resource_toml, simulate
 from tests.support.virtual_cluster.devices import VirtualKit
@@ -47,6 +49,33 @@ def test_certain_failure_refuses_every_command_until_it_is_gone(findings) -> Non
             Finding("DescribeInternetGateways is denied", "grant it", access=True),
         ]
         assert (await cluster["a"].kage(*EVACUATE)).code == 0
+
+    simulate(scenario, seed=1)
+
+
+@pytest.mark.parametrize("is_certain", [False, True])
+def test_refused_switchover_suggests_a_named_one_only_if_that_would_pass(findings, is_certain) -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        await cluster.start(cluster_toml("ab"))
+        findings["b"] = [MASKED if is_certain else Finding("the option is odd", "change it")]
+        result = await cluster["a"].kage("switchover", "app")
+        assert (result.code, "--node b" in result.stderr) == (1, not is_certain)
+        assert (await cluster["a"].kage("switchover", "app", "--node", "b")).code == int(is_certain)
+
+    simulate(scenario, seed=1)
+
+
+def test_refused_switchover_blames_the_owner_whose_stop_would_fail(findings, monkeypatch) -> None:
+    async def find_obstacles(*_) -> list[Obstacle]:
+        return [Obstacle("app-db", "the remove script is missing", "restore it", certain=True)]
+
+    async def scenario(cluster: VirtualCluster) -> None:
+        await cluster.start(cluster_toml("ab"))
+        findings["b"] = [Finding("the remove script differs", "copy it")]
+        monkeypatch.setattr(PlannedMoves, "_search", find_obstacles)
+        error = (await cluster["a"].kage("switchover", "app")).stderr
+        assert "the stop on the owner would fail: app-db: the remove script is missing" in error
+        assert "no standby" not in error
 
     simulate(scenario, seed=1)
 

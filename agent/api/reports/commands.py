@@ -18,6 +18,7 @@ class SwitchoverReport(AnswerReport, frozen=True, kw_only=True):
     """The response to a switchover for which the agent chooses the standby."""
 
     node: str | None = None  # The chosen standby. None if the agent has chosen none.
+    is_barred: bool = False  # A switchover that names the first standby would be refused as well.
 
 
 class SequenceReport(msgspec.Struct, frozen=True, kw_only=True):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable
+from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
@@ -355,7 +356,7 @@ class ClusterEndpoints:
         # The client allows for three checks of a target: two of readiness, and the remaining ones.
         node, failed, reason = await self._await_with_timeout(checks, extra_s=3 * CHECK_ACCESS.timeout_s)
         if failed is Check.READINESS:
-            return command_response(AnswerReport(accepted=False, text=reason))
+            return command_response(await self._explain_unready(hierarchy, reason))
         if reason:
             answer = _unready_target(reason)
         elif (current := self._require_hierarchy(name)).held:
@@ -365,6 +366,18 @@ class ClusterEndpoints:
             term = hierarchy.term if body.term is None else body.term
             answer = await self._bring_in_service(current, InServiceBody(node=node, term=term))
         return command_response(SwitchoverReport(node=node, **msgspec.structs.asdict(answer)))
+
+    async def _explain_unready(self, hierarchy: HierarchyView, reason: str) -> SwitchoverReport:
+        """Return the refusal for a hierarchy without a ready standby, unless its owner is at fault."""
+        failed = None
+        if hierarchy.ranking:
+            move = PlannedMove(hierarchy=HierarchyId(hierarchy.name), target=NodeId(hierarchy.ranking[0]))
+            with suppress(TimeoutError):  # The refusal stands without the prediction.
+                async with asyncio.timeout(CHECK_ACCESS.timeout_s):
+                    _, failed, obstacle = await self._core.check(MoveCause.SWITCHOVER_PLAN, move)
+                if failed is Check.OPERATION_AND_STOP:
+                    reason = f"{obstacle}. Nothing was stopped"
+        return SwitchoverReport(accepted=False, text=reason, is_barred=failed is not None)
 
     async def _choose_standby(self, hierarchy: HierarchyView) -> tuple[NodeId | None, str]:
         """Return the best ready standby of a hierarchy and "", or None and the reason why it has none."""

@@ -191,11 +191,19 @@ def _describe_stall(hierarchy: HierarchyView, node: str, origin: str) -> str:
         text = f"{hierarchy.name} is down, and {node} is retrying the start of {resource.tag}: {state.why}."
         if hierarchy.maintenance is not None or not hierarchy.nodes[origin].eligible:
             return f"{text} The switchover cannot be rolled back to {origin} at present"
+        exception = f", unless {origin} has no access to AWS either" if _uses_aws(hierarchy) else ""
         return (
             f"{text} The switchover is rolled back to {origin} when the restore timeout of {resource.tag} "
-            f"has passed (5 minutes by default), unless {origin} has no access to AWS either"
+            f"has passed (5 minutes by default){exception}"
         )
     return ""
+
+
+def _uses_aws(hierarchy: HierarchyView) -> bool:
+    from recovery_kits.registry import kits  # noqa: PLC0415 (keeps the start of every command fast)
+
+    found = (kits().get(resource.kit) for resource in hierarchy.resources)
+    return any(kit is not None and kit.aws_services for kit in found)
 
 
 def _recovery(hierarchy: HierarchyView, node: str) -> str:

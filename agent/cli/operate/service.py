@@ -25,6 +25,7 @@ from agent.api.analysis.verdict import verdict_headline
 from agent.api.client import AgentClient
 from agent.api.errors import NotOffered
 from agent.api.reports import AnswerReport, HierarchyView, MoveReport, StatusReport
+from agent.api.reports.commands import SwitchoverReport
 from agent.cli import exits
 from agent.cli.common.goals import (
     Goal,
@@ -79,7 +80,7 @@ def switch_over(options: Namespace) -> int:
         node, response = _move_to_best_standby(client, hierarchy)
     if node is None:
         hint = f"`kage ready {name}` shows the remedies"
-        if eligible:
+        if eligible and not (isinstance(response, SwitchoverReport) and response.is_barred):
             hint += f"; to move it anyway, run: kage switchover {name} --node {eligible[0]}"
         return refuse(options, response.text, hint)
     return run_steps(client, options, [Step(name, lambda: response, moves.arrival(name, node))])

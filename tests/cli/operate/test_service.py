@@ -356,6 +356,10 @@ def test_timeout_of_stalled_switchover_gives_cause_outage_and_rollback(
     assert kage("in-service", "groupware", "--node", "db-02", "--timeout", "500ms") == 4
     error = capsys.readouterr().err
     assert "ConnectTimeoutError. The switchover is rolled back to db-01 when the restore timeout" in error
+    assert "AWS" in error
+    local = [resource for resource in stalled.resources if resource.kit != "route"]
+    without_aws = structs.replace(stalled, term=ON_DB_01.term + 1, resources=local)
+    assert goal(without_aws).text.endswith("(5 minutes by default)")
 
 
 @pytest.mark.parametrize(
