@@ -7,6 +7,7 @@ figures and the sentences of the message catalogue, but no free-form text.
 Invariants:
 - Whether a text is hidden depends on the field that holds it, so the rule also covers older peers and events.
 - A hidden text stays non-empty, because the page treats the presence of a reason as a fault.
+- A guest learns neither the diagnosed cause of a fault nor the paths and the use of a filesystem.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ HIDDEN = "(hidden from guests)"
 FREE_TEXT = frozenset(
     {"why", "why_not", "why_unknown", "text", "progress", "trouble", "troubles", "problem", "remedy"}
     | {"shortfalls", "unproved", "warnings", "remarks", "rolling", "returned", "question", "error"}
-    | {"changed_files"}
+    | {"changed_files", "evidence"}
 )
 # The URL in the command of a guided operation may contain a token.
 _CHECK_URL = re.compile(r"(?<=--check )\S+")
@@ -40,6 +41,10 @@ _PUBLIC_PLACEHOLDERS = frozenset(
     | {"path", "source", "port", "digest", "mine", "its", "version", "keys", "number", "term", "size"}
     | {"when", "since", "until", "seconds", "minutes", "ms", "duration", "out", "planned", "percent"}
 )
+# The lists that a guest receives empty. They have mount points, log lines, process names and AWS's messages.
+_WITHHELD_LISTS = frozenset({"filesystems", "causes", "diagnoses"})
+# The phrases of which only the node is shown, because they describe a host's files.
+_PRIVATE_PHRASES = frozenset({"space-low", "inodes-low", "space-ok", "store-set-aside", "store-unusable"})
 
 
 def filter_report(body: bytes) -> bytes:
@@ -59,8 +64,10 @@ def _public_texts(report: Any) -> set[str]:
 def _filter(value: Any, field: str, public: AbstractSet[str]) -> Any:
     if field in ("why_phrase", "why_not_phrase", "shortfall_phrases"):
         return _filter_phrase(value, "")
-    if field == "filesystems" and isinstance(value, list):  # A guest is not shown the hosts' mount points.
+    if field in _WITHHELD_LISTS and isinstance(value, list):
         return []
+    if field == "conditions" and isinstance(value, list):  # The subject of this kind is a mount point.
+        value = [view for view in value if view["kind"] != "space-low"]
     if isinstance(value, str) and field == "command":
         return _CHECK_URL.sub(HIDDEN, value)
     if isinstance(value, str):
@@ -82,6 +89,8 @@ def _filter(value: Any, field: str, public: AbstractSet[str]) -> Any:
 
 
 def _filter_phrase(value: Any, placeholder: str) -> Any:
+    if isinstance(value, dict) and value.get("id") in _PRIVATE_PHRASES:
+        return {key: item if key in ("id", "node") else HIDDEN for key, item in value.items()}
     if isinstance(value, dict):
         return {key: _filter_phrase(item, key) for key, item in value.items()}
     if isinstance(value, list):

@@ -26,7 +26,11 @@ from agent.console import ports as places
 from agent.console import server
 from agent.console.guest_view import FREE_TEXT, HIDDEN, NAMED_STRINGS, filter_report
 from agent.console.upstream import Upstream
+from agent.core.effects import Kind
+from agent.core.phrases import Phrase, message
 from agent.pools.reports import PoolShown
+from agent.system.causes import Cause
+from agent.system.condition_view import ConditionView
 from tests.api.analysis.test_health import BALANCED, backends
 from tests.api.fake_agent import server_thread
 from tests.console.conftest import Node, wait_until_port_listens
@@ -130,6 +134,41 @@ def test_check_output_of_backend_is_hidden_in_problem_and_headline() -> None:
     status = with_health(BALANCED, evidence)
     assert MARKER in str(status)
     assert MARKER not in str(as_guest(status))
+
+
+@pytest.mark.parametrize(
+    "phrase",
+    [
+        message("space-low", path=f"/{MARKER}", node="a", free="12 MiB", percent=97),
+        message("inodes-low", path=f"/{MARKER}", node="a", count=12, percent=97),
+        message("space-ok", path=f"/{MARKER}", node="a", free="12 GiB", percent=97),
+        message("store-set-aside", path=f"/{MARKER}", name=f"{MARKER}.damaged", why="it is empty"),
+    ],
+)
+def test_path_and_use_of_filesystem_are_hidden_in_event_and_incident(phrase: Phrase) -> None:
+    incident = message("clauses", clauses=[message("incident-not-running"), phrase])
+    for sent in (phrase, incident):
+        shown = as_guest({"text": i18n.in_english(sent), "phrase": sent})
+        assert not re.search(f"{MARKER}|12|97", str(shown))
+        assert i18n.texts("ja").render(shown["phrase"], "unreadable") != "unreadable"
+
+
+def test_condition_about_free_space_is_withheld() -> None:
+    low = ConditionView(node="a", kind=Kind.SPACE_LOW.value, subject=f"/{MARKER}", text="low")
+    other = ConditionView(node="a", kind=Kind.RESTART_DUE.value, subject="app", text="due")
+    shown = as_guest({"conditions": [low, other]})
+    assert [view["subject"] for view in shown["conditions"]] == ["app"]
+
+
+def test_causes_are_withheld_with_all_their_values() -> None:
+    cause = reports.Statement(section="cause", id="disk-full", values={"path": f"/{MARKER}"})
+    advice = reports.Advice(id="free-space", command=f"du /{MARKER}")
+    entry = reports.CauseEntry(kind="disk-full", state="down", cause=cause, advice=advice)
+    health = reports.HealthReport(state="down", services={}, problems=[], causes=[entry])
+    diagnosis = Cause(id="port-taken", values={"port": "80", "program": MARKER, "pid": "7"})
+    shown = as_guest(msgspec.structs.replace(BALANCED, health=health, diagnoses=[diagnosis]))
+    assert shown["health"]["state"] == "down"
+    assert MARKER not in str(shown)
 
 
 def test_name_that_equals_a_field_changes_nothing() -> None:
