@@ -38,7 +38,8 @@ def test_lost_majority_lists_force_last_and_service_among_faults(node: Node, bro
     show(node, scenes.build_scene(5, majority_lost))
     window = ConsolePage(browser, node, locale="en-GB")
     page = window.page
-    *safe, last = page.locator(".todo ol li").all_inner_texts()
+    *safe, last = (text.strip() for text in page.locator("#remedy, .todo ol li").all_text_contents())
+    assert "kage quorum force" not in page.inner_text("main")
     assert "kage quorum force" in last
     assert english("advice.start-node", node="db-05") in safe
     assert {text.strip() for text in page.locator(".map .link").all_inner_texts()} == {"unknown"}
@@ -69,7 +70,7 @@ def test_stalled_replica_is_not_shown_as_healthy(node: Node, browser: Any) -> No
     show(node, scenes.build_scene(2, scenes.writes_stalled))
     window = ConsolePage(browser, node, locale="en-GB")
     page, text = window.page, english("page.leg-stalled", length="4.2 s")
-    page.locator("body.tone-warning #headline").get_by_text("shop is stalled on db-01").wait_for()
+    page.locator("body.tone-warning #headline").get_by_text("waiting for the replica on db-02").wait_for()
     page.locator(".verdict").get_by_text(f"data on db-02: {text}").wait_for()
     window.go_to("data")
     page.locator(".leg .link.down").get_by_text(text).wait_for()

@@ -266,9 +266,10 @@ def test_overview_shows_outage_while_all_backends_are_down(node: Node, browser: 
     window.wait_for(english("page.nothing"))
     node.agent.details["db-01"] = kit_details(pool="shop", members=[{"name": FIRST, "state": "down"}])
     window.page.wait_for_selector("body.tone-down")
-    assert "the pool shop has no healthy backend" in window.page.inner_text("#headline")
-    assert "the pool shop has no healthy backend" in window.page.title()
-    assert "kage pools" in window.page.inner_text(".todo")
+    headline = window.page.text_content("#headline")
+    assert all(word in headline for word in ("shop", "down", "backend"))
+    assert headline in window.page.title()
+    assert "kage pools" in window.page.inner_text("#remedy")
     assert english("page.nothing") not in window.page.inner_text(".todo")
     assert english("page.unbroken") not in window.page.inner_text(".ran")
     assert list(page_problems(window, "all backends down", check_accessibility=True)) == []

@@ -1,7 +1,8 @@
 // The active alarms and the recommended actions. The agent computes both, and `kage status` prints the same.
 import { html } from "./vendor/htm-preact-3.1.1.js";
+import { causes, leadingCause } from "./causes.js";
 import { Command, noBreak } from "./dialog.js";
-import { alarms, problems } from "./health.js";
+import { alarms, detailsCommand, problems } from "./health.js";
 import { TONE_SHAPES, shape } from "./shapes.js";
 import { spaceAdvice } from "./space.js";
 import { Tasks, pendingTasks } from "./tasks.js";
@@ -23,25 +24,52 @@ function adviceActions(hierarchy, advice) {
   }
 }
 
-/** Return the steps, most urgent first and dangerous ones last.
+const stepKey = (advice) => (advice.command ? `${advice.node}$ ${advice.command}` : verdictText("advice", advice));
+
+/** Return the steps for a list of recommendations, in their order but with dangerous ones last.
  * Recommendations with the same command form one step, so no button appears twice. */
-function steps(status, hierarchy) {
-  const ofProblems = (isDown) => problems(status).filter(({ state, advice }) => advice && (state === "down") === isDown).map(({ advice }) => advice);
+function steps(recommendations) {
   const byKey = new Map();
-  for (const advice of [...ofProblems(true), ...(hierarchy?.verdict.advice ?? []), ...ofProblems(false), ...spaceAdvice(status)]) {
-    const text = verdictText("advice", advice);
-    const key = advice.command ? `${advice.node}$ ${advice.command}` : text;
+  for (const advice of recommendations) {
+    const key = stepKey(advice);
     if (!byKey.has(key)) byKey.set(key, { key, advice, texts: new Set() });
-    byKey.get(key).texts.add(text);
+    byKey.get(key).texts.add(verdictText("advice", advice));
   }
   return [...byKey.values()].sort((a, b) => LAST_RESORTS.has(a.advice.id) - LAST_RESORTS.has(b.advice.id));
 }
 
-function Step({ model, hierarchy, step: { advice, texts } }) {
+/** Return the advice on the symptoms, which is that of the problems and of the verdict of `hierarchy`, most urgent first. */
+function symptomAdvice(status, hierarchy) {
+  const ofProblems = (isDown) => problems(status).filter(({ state, advice }) => advice && (state === "down") === isDown).map(({ advice }) => advice);
+  return [...ofProblems(true), ...(hierarchy?.verdict.advice ?? []), ...ofProblems(false)];
+}
+
+/** Return the buttons that carry out `advice`, as [label, handler]. A cause's advice has those of the verdict's advice with the same command. */
+function buttons(model, hierarchy, advice) {
+  const own = hierarchy?.verdict.advice.find(({ command }) => command && command === advice.command);
+  const actions = own && model.canOperate ? adviceActions(hierarchy, own) : [];
+  return [
+    ...(BACKEND_ADVICE.has(advice.id) ? [[t("show-backends"), () => { location.hash = "#/pools"; }]] : []),
+    ...actions.map(([label, target, body]) => [label, () => model.sendCommand(target, body)]),
+  ];
+}
+
+const Buttons = ({ actions, isUrgent }) => actions.map(([label, onClick], index) => html`<button type="button" key=${label} class="btn ${isUrgent && !index ? "main" : ""}" onClick=${onClick}>${label}</button> `);
+
+function Step({ model, hierarchy, isUrgent, step: { advice, texts } }) {
   return html`<li>${[...texts].map((text) => html`<p key=${text}>${noBreak(text)}</p>`)}
     ${advice.command && html`<${Command} text=${advice.command} node=${advice.node} />`}
-    ${BACKEND_ADVICE.has(advice.id) && html`<button type="button" class="btn main" onClick=${() => { location.hash = "#/pools"; }}>${t("show-backends")}</button>`}
-    ${model.canOperate && adviceActions(hierarchy, advice).map(([label, target, body], index) => html`<button type="button" key=${label} class="btn ${index || hierarchy.verdict.tone === "ok" ? "" : "main"}" onClick=${() => model.sendCommand(target, body)}>${label}</button> `)}</li>`;
+    <${Buttons} actions=${buttons(model, hierarchy, advice)} isUrgent=${isUrgent} /></li>`;
+}
+
+/** Render the one thing to do about the fault in the headline. Without a button that carries it out, copying its command is the main action. */
+export function Remedy({ model, hierarchy, entry }) {
+  const { advice } = entry;
+  const command = advice?.command || detailsCommand(model.status, entry);
+  const actions = advice ? buttons(model, hierarchy, advice) : [];
+  const isUrgent = !LAST_RESORTS.has(advice?.id);
+  return (advice || command) && html`<div id="remedy" class=${isUrgent && !actions.length ? "by-command" : ""}>${advice && html`<p>${noBreak(verdictText("advice", advice))}</p>`}
+    ${command && html`<${Command} text=${command} node=${advice?.node} />`}<${Buttons} actions=${actions} isUrgent=${isUrgent} /></div>`;
 }
 
 /** Render the alarms. A command is shown only once, and not at all if it is among `stepCommands`. */
@@ -51,17 +79,28 @@ function Alarms({ active, stepCommands, now }) {
     ${alarm.since && html` <span class="soft nb">(${t("since", { time: moment(alarm.since, now) })})</span>`}${isNew(alarm, index) && html`<${Command} text=${alarm.command} />`}</div></li>`)}</ul>`;
 }
 
-/** Render the cluster's active alarms, and the next steps for them and for `hierarchy`, which may be undefined. */
+/** Render the cluster's active alarms, and the next steps for them and for `hierarchy`, which may be undefined.
+ * The fault in the headline has its own remedy. Once there are causes, the advice on their symptoms is folded. */
 export function Advice({ model, hierarchy }) {
   if (model.stale) return html`<section class="todo"><h2>${t("todo")}</h2><ol><li>${verdictText("advice", { id: "look" })}</li><li>${t("start-agent")}<${Command} text="systemctl status kagemusha" /></li></ol></section>`;
+  const { status } = model;
+  const lead = leadingCause(status, hierarchy);
   const tasks = hierarchy ? pendingTasks(model, hierarchy) : model.tasks;
-  const active = alarms(model.status, hierarchy, tasks);
-  const all = steps(model.status, hierarchy);
-  const todo = all.filter(({ advice }) => advice.id !== "wait");
+  const active = alarms(status, hierarchy, tasks);
+  const remedies = causes(status).map(({ advice }) => advice).filter(Boolean);
+  const symptoms = symptomAdvice(status, hierarchy);
+  const isFolded = Boolean(lead?.advice);
+  const lowSpace = spaceAdvice(status).filter(({ values }) => !causes(status).some(({ cause }) => cause.values.path === values.path));
+  const all = steps([...remedies, ...(isFolded ? [] : symptoms), ...lowSpace]);
+  const todo = all.filter(({ key, advice }) => advice.id !== "wait" && !(isFolded && key === stepKey(lead.advice)));
+  const folded = steps(isFolded ? symptoms : []).filter(({ key, advice }) => advice.id !== "wait" && !all.some((step) => step.key === key));
   const hasWork = todo.length + tasks.length > 0;
-  return html`<section class="todo">${active.length > 0 && html`<${Alarms} active=${active} stepCommands=${todo.map(({ advice }) => advice.command)} now=${model.live.now()} />`}
-    ${(hasWork || !active.length) && html`<h2>${t("todo")}</h2>`}
-    ${!hasWork && !active.length && html`<p class="no-action">${all.length ? verdictText("advice", all[0].advice) : t("nothing")}</p>`}
-    ${todo.length > 0 && html`<ol>${todo.map((step) => html`<${Step} key=${step.key} model=${model} hierarchy=${hierarchy} step=${step} />`)}</ol>`}
-    ${tasks.length > 0 && html`<${Tasks} model=${model} tasks=${tasks} />`}</section>`;
+  const isIdle = !hasWork && !active.length && !lead;
+  const list = (items) => html`<ol>${items.map((step) => html`<${Step} key=${step.key} model=${model} hierarchy=${hierarchy} step=${step} isUrgent=${!isFolded && hierarchy?.verdict.tone !== "ok"} />`)}</ol>`;
+  return html`<section class="todo">${active.length > 0 && html`<${Alarms} active=${active} stepCommands=${[...all.map(({ advice }) => advice.command), lead && detailsCommand(status, lead)]} now=${model.live.now()} />`}
+    ${(hasWork || isIdle) && html`<h2>${t("todo")}</h2>`}
+    ${isIdle && html`<p class="no-action">${all.length ? verdictText("advice", all[0].advice) : t("nothing")}</p>`}
+    ${todo.length > 0 && list(todo)}
+    ${tasks.length > 0 && html`<${Tasks} model=${model} tasks=${tasks} />`}
+    ${folded.length > 0 && html`<details><summary>${t("other-steps")}</summary>${list(folded)}</details>`}</section>`;
 }

@@ -3,6 +3,7 @@
 import { html, render } from "./vendor/htm-preact-3.1.1.js";
 import { Applications } from "./applications.js";
 import { Build, hasDraft } from "./build.js";
+import { worstHierarchy } from "./causes.js";
 import { summary, worstSummary } from "./health.js";
 import { Live } from "./live.js";
 import { Overview } from "./overview.js";
@@ -150,6 +151,8 @@ function connect(session) {
   let services = "";
   model.live = new Live(session, (kind) => {
     if (kind === "signed-out") sessionStorage.removeItem("session");
+    // The page opens at the worst fault, and never changes its hierarchy while the user may be about to click.
+    if (kind === "status") model.service ??= worstHierarchy(model.status) ?? model.status.hierarchies[0]?.name;
     // The stream carries only this node's events, so the history is also refreshed whenever a service's state changes.
     const previous = services;
     if (kind === "status") services = JSON.stringify(model.status.hierarchies.map(({ owner, verdict, in_sync }) => [owner, verdict.id, verdict.tone, in_sync]));

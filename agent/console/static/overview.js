@@ -1,10 +1,11 @@
 // The Overview screen: whether a hierarchy is in service and where, its recent history, and the recommended action.
 import { html } from "./vendor/htm-preact-3.1.1.js";
-import { Advice } from "./advice.js";
+import { Advice, Remedy } from "./advice.js";
 import { Timeline } from "./bars.js";
+import { capitalize, causeText, isExplained, leadingCause, otherReasons, statementText } from "./causes.js";
 import { noBreak, withCode } from "./dialog.js";
 import { Events } from "./events.js";
-import { headlineProblem, pathState, poolTone, summary } from "./health.js";
+import { causeStartTime, causeTone, headlineProblem, pathState, poolTone, summary } from "./health.js";
 import { legViews } from "./mirror-model.js";
 import { Switchover, Stop } from "./plan.js";
 import { ResourceButton } from "./resource.js";
@@ -15,28 +16,36 @@ import { clock, duration, moment, t, verdictText } from "./words.js";
 
 const MAX_ERRORS = 2; // The resource table shows all errors.
 const STARTING = new Set(["restore", "recover"]);
+const LONG_HEADLINE = 130; // In characters. A longer headline is set in smaller type.
 
-export function reasons({ verdict }) {
-  const text = verdict.why.map((reason) => verdictText("why", reason)).join(t("semicolon")).replace(/\.$/, ""); // An embedded error may end in a full stop.
-  const startsWithName = Object.values(verdict.why[0]?.values ?? {}).flat().some((name) => text.startsWith(name)); // A leading name must not be capitalized.
-  return text && t("sentence", { text: startsWithName ? text : text[0].toUpperCase() + text.slice(1) });
+/** Return the reasons of a verdict as one sentence, or "". */
+function reasons(why) {
+  const text = why.map((reason) => verdictText("why", reason)).join(t("semicolon")).replace(/\.$/, ""); // An embedded error may end in a full stop.
+  return text && t("sentence", { text: capitalize(text, why[0]) });
+}
+
+/** Return the sentences beneath a cause: the state of the hierarchy unless the headline has it, the consequences, and the remaining reasons. */
+function consequences(status, hierarchy, entry) {
+  const hasState = !hierarchy || entry.state === "down" || [entry.effect, entry.cause].some((statement) => statement?.section === "headline");
+  const clauses = [...(hasState ? [] : [summary(status, hierarchy).title]), ...entry.consequences.map((statement) => capitalize(statementText(statement), statement))];
+  return [...new Set(clauses)].map((text) => t("sentence", { text })).concat(hierarchy ? reasons(otherReasons(status, hierarchy)) : []).filter(Boolean);
 }
 
 /** Show the response to the last command. */
 export const CommandResult = ({ model }) => model.result && html`<p class="said" role="status">${withCode(model.result)}</p>`;
 
-/** Return the errors of the failed resources, dependencies first, or the error of the problem that causes an outage. */
+/** Return the errors of the failed resources, dependencies first, or the error of the problem that causes an outage. An error that repeats a cause is left out. */
 function errors(status, hierarchy) {
-  const failed = [...hierarchy.resources].reverse().flatMap(({ tag, nodes }) => Object.entries(nodes)
+  const failed = [...hierarchy.resources].reverse().filter(({ tag }) => !isExplained(status, "tags", tag)).flatMap(({ tag, nodes }) => Object.entries(nodes)
     .filter(([, { state, why }]) => state === "OSF" && why).map(([node, { why }]) => `${t("on-node", { tag, node })}${t("colon")}${why}`));
   return [headlineProblem(status, hierarchy)?.values.error, ...failed].filter(Boolean).slice(0, MAX_ERRORS);
 }
 
 /** Return a text for each client path that has a fault, and one for each unverified address and each local port. */
-function clientPathTexts({ client_paths: paths = [] }) {
+function clientPathTexts(status, { client_paths: paths = [] }) {
   const unverified = paths.filter(({ state, is_local: isLocal }) => state === "unverified" && !isLocal);
   return [
-    ...paths.filter(({ state }) => ["failed", "unknown"].includes(state)).map(({ node, address, why }) => `${node} → ${address}${t("colon")}${why}`),
+    ...paths.filter(({ tag, state }) => ["failed", "unknown"].includes(state) && !isExplained(status, "tags", tag)).map(({ node, address, why }) => `${node} → ${address}${t("colon")}${why}`),
     ...new Set(unverified.map(({ address }) => t("client-path-unverified", { address, nodes: unverified.filter((path) => path.address === address).map(({ node }) => node) }))),
     ...new Set(paths.filter((path) => path.is_local).map(({ tag, address }) => t("client-path-local", { tag, port: address.split(":").at(-1) }))),
   ];
@@ -69,7 +78,7 @@ function serviceFacts(model, hierarchy, history) {
     ...(isDown || (hierarchy.verdict.headline ?? hierarchy.verdict).id === "damaged" ? errors(model.status, hierarchy) : []).map((error) => ["fact-error", error]),
     ...legs.map((leg) => ["fact-resync", leg]),
     ["fact-address", hierarchy.addresses?.join(t("comma"))],
-    ...clientPathTexts(hierarchy).map((text) => ["fact-client-path", text]),
+    ...clientPathTexts(model.status, hierarchy).map((text) => ["fact-client-path", text]),
     ...Object.entries(hierarchy.nodes).map(([node, { service }]) => ["fact-standby", service && servedText(node, service, history.end)]),
     ...spaceFacts(model.status, hierarchy),
   ];
@@ -78,22 +87,34 @@ function serviceFacts(model, hierarchy, history) {
 /** Render those of `rows` that have a value, and the quorum. */
 const Facts = ({ status, rows = [] }) => html`<dl>${[...rows, ["fact-quorum", quorumText(status)]].filter(([, value]) => value).map(([textId, value]) => html`<dt>${t(textId)}</dt><dd>${typeof value === "string" ? withCode(value) : value}</dd>`)}</dl>`;
 
-function Verdict({ model, hierarchy, history }) {
+/** Render a fault as the headline, with its remedy and its consequences beneath it. `hierarchy` may be undefined. */
+function Fault({ model, hierarchy, entry }) {
+  const { status } = model;
+  const text = causeText(entry);
+  const since = causeStartTime(status, entry);
+  const sentences = consequences(status, hierarchy, entry);
+  return html`<div class="fault"><h1 id="headline" class=${text.length > LONG_HEADLINE ? "long" : ""}>${shape(TONE_SHAPES[causeTone(status, entry)])}${noBreak(text)}</h1>
+    <${Remedy} model=${model} hierarchy=${hierarchy} entry=${entry} /><${CommandResult} model=${model} />
+    <ul class="why">${sentences.map((sentence) => html`<li key=${sentence}>${noBreak(sentence)}</li>`)}${since && html`<li class="nb">(${t("since", { time: moment(since, model.live.now()) })})</li>`}</ul></div>`;
+}
+
+function Verdict({ model, hierarchy, history, lead }) {
   const { stale } = model;
   const { tone, title } = summary(model.status, hierarchy);
-  const why = reasons(hierarchy);
+  const why = reasons(hierarchy.verdict.why);
+  const isDown = tone === "down"; // During an outage, no button may compete with the advised action.
   const targets = stale || !model.canOperate ? [] : Object.entries(hierarchy.nodes).filter(([node, onNode]) => node !== hierarchy.owner && onNode.eligible && hierarchy.verdict.id === "in-service");
   const canStop = model.isAdmin && !stale && !hierarchy.held; // That button must never take the place of the one for a switchover.
-  const copySummary = () => navigator.clipboard?.writeText(`${title}${t("stop")}${why} (${model.status.cluster}, ${clock(model.status.time)})`);
+  const copySummary = () => navigator.clipboard?.writeText(`${lead ? causeText(lead) : title}${t("stop")}${lead ? consequences(model.status, hierarchy, lead).join(" ") : why} (${model.status.cluster}, ${clock(model.status.time)})`);
   return html`<section class="verdict" aria-labelledby="headline">
-    <h1 id="headline">${shape(TONE_SHAPES[stale ? "unknown" : tone])}${stale ? t("silent") : noBreak(title)}</h1>
-    <p class="why">${stale ? t("was", { ago: duration(model.live.silentMs()), title }) : noBreak(why)}</p>
+    ${lead ? html`<${Fault} model=${model} hierarchy=${hierarchy} entry=${lead} />` : html`<h1 id="headline">${shape(TONE_SHAPES[stale ? "unknown" : tone])}${stale ? t("silent") : noBreak(title)}</h1>
+    <p class="why">${stale ? t("was", { ago: duration(model.live.silentMs()), title }) : noBreak(why)}</p>`}
     ${!stale && html`<${Facts} status=${model.status} rows=${serviceFacts(model, hierarchy, history)} />`}
     <div class="actions">${targets.map(([node]) => html`<button type="button" class="btn" key=${node} onClick=${() => model.set({ dialog: { Box: Switchover, name: hierarchy.name, node } })}>${t("move", { node })}</button>`)}
-      ${canStop && !targets.length && Object.keys(hierarchy.nodes).length > 1 && html`<button type="button" class="btn" key="no-target" disabled>${t("move-nowhere")}</button>`}
+      ${canStop && !isDown && !targets.length && Object.keys(hierarchy.nodes).length > 1 && html`<button type="button" class="btn" key="no-target" disabled>${t("move-nowhere")}</button>`}
       <button type="button" class="plain" key="summary" onClick=${copySummary}>${t("summary")}</button>
-      ${canStop && html`<button type="button" class="btn last" key="stop" onClick=${() => model.set({ dialog: { Box: Stop, name: hierarchy.name } })}>${t("stop-it")}</button>`}</div>
-    <${CommandResult} model=${model} /></section>`;
+      ${canStop && html`<button type="button" class="${isDown ? "plain" : "btn"} last" key="stop" onClick=${() => model.set({ dialog: { Box: Stop, name: hierarchy.name } })}>${t("stop-it")}</button>`}</div>
+    ${!lead && html`<${CommandResult} model=${model} />`}</section>`;
 }
 
 function Cell({ onNode, stale }) {
@@ -101,6 +122,12 @@ function Cell({ onNode, stale }) {
   const changing = onNode?.action && onNode.action !== "quick-check";
   const label = t(changing ? (STARTING.has(onNode.action) ? "starting" : "stopping") : state);
   return html`<span class="st">${shape(changing ? "busy" : STATE_SHAPES[state])}<span>${stale && state !== "unknown" ? t("was-state", { label }) : label}</span>${state !== "unknown" && html`<i>${state}</i>`}</span>`;
+}
+
+/** Render the error of a resource on one node. It is folded if a cause has already said what it means. */
+function ResourceError({ onNode, isFolded }) {
+  const text = html`<p lang="en" class=${onNode.state === "OSF" ? "" : "doubt"}>${onNode.why}</p>`;
+  return isFolded ? html`<details><summary>${t("fact-error")}</summary>${text}</details>` : text;
 }
 
 function role(status, hierarchy, node) {
@@ -136,7 +163,7 @@ function ResourceMatrix({ model, hierarchy }) {
   })}</tr></thead><tbody>
   ${hierarchy.resources.map((resource) => html`<tr key=${resource.tag}><th scope="row" class="tagcell" title=${resource.tag}>${depthByTag.get(resource.tag) > 0 && html`<span aria-hidden="true" class="deep-${Math.min(9, depthByTag.get(resource.tag))}">└ </span>`}<${ResourceButton} model=${model} tag=${resource.tag} /></th>
     ${nodes.map((node) => html`<td key=${node} class=${ownerClass(node)}><${Cell} onNode=${resource.nodes[node]} stale=${stale} /></td>`)}</tr>
-    ${nodes.some((node) => resource.nodes[node]?.why) && html`<tr class="err" key=${`${resource.tag} errors`}><td></td>${nodes.map((node) => html`<td key=${node} class=${ownerClass(node)}>${resource.nodes[node]?.why && html`<p lang="en" class=${resource.nodes[node].state === "OSF" ? "" : "doubt"}>${resource.nodes[node].why}</p>`}</td>`)}</tr>`}`)}
+    ${nodes.some((node) => resource.nodes[node]?.why) && html`<tr class="err" key=${`${resource.tag} errors`}><td></td>${nodes.map((node) => html`<td key=${node} class=${ownerClass(node)}>${resource.nodes[node]?.why && html`<${ResourceError} onNode=${resource.nodes[node]} isFolded=${isExplained(status, "tags", resource.tag)} />`}</td>`)}</tr>`}`)}
   </tbody><tbody><tr class="group"><th scope="rowgroup" colspan=${nodes.length + 1}>${t("paths")}</th></tr>
   ${paths.map((path) => html`<tr key=${path.node + path.name}><th scope="row">${several ? `${path.node} ` : ""}${path.name}</th><td colspan=${nodes.length}><span class="link ${path.state}"><b>${path.state === "up" ? t("path-up", { rtt: path.rtt_ms === null ? "–" : path.rtt_ms.toFixed(1), loss: Math.round(path.loss_percent ?? 0) }) : html`${shape(PATH_SHAPES[path.state])} ${t(`path-is-${path.state}`)}`}</b></span></td></tr>`)}
   </tbody></table></div></section>`;
@@ -145,7 +172,9 @@ function ResourceMatrix({ model, hierarchy }) {
 export function Overview({ model }) {
   const { hierarchies } = model.status;
   const hierarchy = hierarchies.find((candidate) => candidate.name === model.service) ?? hierarchies[0];
-  if (!hierarchy) return html`<div class="pair"><section class="verdict"><h1 id="headline">${t(model.stale ? "silent" : "no-hierarchies")}</h1>${!model.stale && html`<${Facts} status=${model.status} rows=${spaceFacts(model.status)} />`}
+  const lead = model.stale ? undefined : leadingCause(model.status, hierarchy);
+  const layout = lead ? "explained" : "pair";
+  if (!hierarchy) return html`<div class=${layout}><section class="verdict">${lead ? html`<${Fault} model=${model} entry=${lead} />` : html`<h1 id="headline">${t(model.stale ? "silent" : "no-hierarchies")}</h1>`}${!model.stale && html`<${Facts} status=${model.status} rows=${spaceFacts(model.status)} />`}
     ${model.isAdmin && html`<p class="actions"><a href="#/applications">${t("protect")}</a> <a href="#/configuration">${t("start-building")}</a></p>`}</section><${Advice} model=${model} /></div>`;
   const history = recentHistory(model, hierarchy);
   const { period } = history;
@@ -153,8 +182,8 @@ export function Overview({ model }) {
   const pools = model.instances ?? [];
   return html`${hierarchies.length + pools.length > 1 && html`<div class="rail" role="group" aria-label=${t("services")}>${hierarchies.map((item) => html`<button type="button" key=${item.name} aria-pressed=${item === hierarchy} onClick=${() => model.showService(item.name)}>${shape(model.stale ? "unknown" : TONE_SHAPES[summary(model.status, item).tone])}<b>${item.name}</b><span class="soft">${item.owner ?? ""}</span></button>`)}
     ${pools.map((pool) => html`<a key=${`pool ${pool.name}`} href="#/pools">${shape(model.stale ? "unknown" : TONE_SHAPES[poolTone(model.status, pool)])}<b>${pool.name}</b><span class="soft">${pool.instances.filter(({ state }) => state === "up").length}</span></a>`)}</div>`}
-    <div class="pair"><${Verdict} model=${model} hierarchy=${hierarchy} history=${history} /><${Advice} model=${model} hierarchy=${hierarchy} /></div>
+    <div class=${layout}><${Verdict} model=${model} hierarchy=${hierarchy} history=${history} lead=${lead} /><${Advice} model=${model} hierarchy=${hierarchy} /></div>
     <${Strip} model=${model} hierarchy=${hierarchy} history=${history} />
     <div class="pair body"><div><${ResourceMatrix} model=${model} hierarchy=${hierarchy} /></div>
-    <div class="right">${last && html`<${Timeline} timeline=${last} />`}<${Events} model=${model} events=${model.events} limit=${period ? 30 : 9} period=${period} /></div></div>`;
+    <div class="right">${last && html`<${Timeline} timeline=${last} />`}<${Events} model=${model} events=${model.events} limit=${period ? 30 : 9} period=${period} explained=${!period && lead?.state === "down" ? lead.services : []} /></div></div>`;
 }

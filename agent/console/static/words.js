@@ -26,8 +26,8 @@ const fill = (text, values = {}) => text.replace(/{(\w+)}/g, (_, name) => (TIMES
 
 /** Return the text `id` from the "page" section of the catalogue, with `values` filled in. */
 export const t = (id, values) => fill(catalogue.texts.page[id], values);
-/** Return the text of a verdict message. `section` is "headline", "why" or "advice". An id from a newer agent is shown as is. */
-export const verdictText = (section, message) => fill(catalogue.texts[section][message.id] ?? message.id, {
+/** Return the text of a verdict message. `section` is a section of the catalogue, such as "why". An id from a newer agent is shown as is. */
+export const verdictText = (section, message) => fill(catalogue.texts[section]?.[message.id] ?? message.id, {
   ...message.values,
   ...(message.condition && { text: eventText(message.condition).text }),
   ...(message.why_phrase && { why: eventText({ phrase: message.why_phrase, text: message.values.why }).text }),
