@@ -97,10 +97,10 @@ export function Advice({ model, hierarchy }) {
   const hasWork = todo.length + tasks.length > 0;
   const isIdle = !hasWork && !active.length && !lead;
   const list = (items) => html`<ol>${items.map((step) => html`<${Step} key=${step.key} model=${model} hierarchy=${hierarchy} step=${step} isUrgent=${!isFolded && hierarchy?.verdict.tone !== "ok"} />`)}</ol>`;
-  return html`<section class="todo">${active.length > 0 && html`<${Alarms} active=${active} stepCommands=${[...all.map(({ advice }) => advice.command), lead && detailsCommand(status, lead)]} now=${model.live.now()} />`}
+  return html`<section class="todo">${folded.length > 0 && html`<details><summary>${t("other-steps")}</summary>${list(folded)}</details>`}
+    ${active.length > 0 && html`<${Alarms} active=${active} stepCommands=${[...all.map(({ advice }) => advice.command), lead && detailsCommand(status, lead)]} now=${model.live.now()} />`}
     ${(hasWork || isIdle) && html`<h2>${t("todo")}</h2>`}
     ${isIdle && html`<p class="no-action">${all.length ? verdictText("advice", all[0].advice) : t("nothing")}</p>`}
     ${todo.length > 0 && list(todo)}
-    ${tasks.length > 0 && html`<${Tasks} model=${model} tasks=${tasks} />`}
-    ${folded.length > 0 && html`<details><summary>${t("other-steps")}</summary>${list(folded)}</details>`}</section>`;
+    ${tasks.length > 0 && html`<${Tasks} model=${model} tasks=${tasks} />`}</section>`;
 }

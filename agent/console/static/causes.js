@@ -1,5 +1,5 @@
 // The entries of `health.causes`, one for each fault. The agent determines them, and `kage status` prints the same sentences.
-import { t, verdictText } from "./words.js";
+import { catalogue, t, verdictText } from "./words.js";
 
 /** Return the entries, worst first. An older agent reports none, and a guest receives none. */
 export const causes = (status) => status.health?.causes ?? [];
@@ -14,11 +14,11 @@ export function leadingCause(status, hierarchy) {
 /** Return the name of the hierarchy with the worst fault, or undefined. */
 export const worstHierarchy = (status) => causes(status).flatMap(({ services }) => services).find((service) => status.hierarchies.some(({ name }) => name === service));
 
-/** Return a statement as a clause, without a final full stop. */
+/** Return a statement as a clause, without a final full stop. A frame from a newer agent is left out. */
 export function statementText(statement) {
   const text = verdictText(statement.section, statement);
   const clause = statement.section === "headline" ? t("is", { name: statement.values.name, what: text }) : text;
-  return (statement.frame ? t(statement.frame, { ...statement.values, cause: clause }) : clause).replace(/[.。]+$/, "");
+  return (statement.frame in catalogue.texts.page ? t(statement.frame, { ...statement.values, cause: clause }) : clause).replace(/[.。]+$/, "");
 }
 
 /** Return a clause with a capital, unless it starts with one of the values of `message`, such as a name. */

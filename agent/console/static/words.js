@@ -32,10 +32,11 @@ export const verdictText = (section, message) => fill(catalogue.texts[section]?.
   ...(message.condition && { text: eventText(message.condition).text }),
   ...(message.why_phrase && { why: eventText({ phrase: message.why_phrase, text: message.values.why }).text }),
 });
+/** Render a phrase or one of its values. The cause of an incident carries its own translations. */
 const renderPhrase = (value, name) => {
   if (Array.isArray(value)) return value.map((item) => renderPhrase(item)).join(t({ clauses: "semicolon", turns: "then" }[name] ?? "comma"));
   if (value?.id === undefined) return value.toString();
-  return catalogue.texts.phrase[value.id].replace(/{(\w+)}/g, (_, key) => renderPhrase(value[key], key));
+  return value[catalogue.language] ?? catalogue.texts.phrase[value.id].replace(/{(\w+)}/g, (_, key) => renderPhrase(value[key], key));
 };
 /** Return the text of an event and its language. Fall back to the stored English text if the event has no phrase
  * or this version's catalogue cannot render it. */
