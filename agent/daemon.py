@@ -60,6 +60,7 @@ if TYPE_CHECKING:
     from agent.api.views.services import Services
     from agent.runtime.planned_moves import CatchUp
     from agent.services.config_files.follow.standby import SettingsFollower
+    from agent.services.diagnosis.monitor import DiagnosisMonitor
     from agent.services.policy_sampler import PolicySampler
     from agent.services.pools.coordinator import Coordinator
     from agent.services.pools.worker import PoolWorker
@@ -228,9 +229,27 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
         hosts=HostService(context),
         sign_outs=SignOuts(context),
         space=SpaceMonitor(context, Gauge(agent.run_program, agent.state_dir), lambda: agent.kits),
+        diagnosis=_build_diagnosis(agent),
         topology=TopologyCollector(context, lambda: agent.node.state, agent.machine, lambda: agent.kits),
         planner=IncidentSimulator(context, agent.history.notices_by_node, agent.comm.incarnation),
         drills=Drills(context, DrillRunner(context, faults), DrillStore(context), agent.notices.add),
+    )
+
+
+def _build_diagnosis(agent: Agent) -> DiagnosisMonitor:
+    """Construct the service that finds the causes of this node's failures."""
+    from agent.services.diagnosis.investigation import Investigator
+    from agent.services.diagnosis.monitor import DiagnosisMonitor
+    from agent.services.space.gauge import Gauge
+
+    gauge = Gauge(agent.run_program, agent.state_dir)
+    return DiagnosisMonitor(
+        agent.context,
+        agent.activity,
+        Investigator(agent.run_program, gauge, agent.redact, agent.context.cluster),
+        kits=lambda: agent.kits,
+        monitor_of=agent.monitor_of,
+        redact=agent.redact,
     )
 
 
@@ -461,6 +480,8 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path, staging: S
     ]
     if services.space is not None:
         jobs.append(restartable("free space", services.space.run))
+    if services.diagnosis is not None:
+        jobs.append(restartable("diagnosis", services.diagnosis.run))
     if is_worker(agent.me, agent.config) and services.health.sampler is not None:
         jobs.append(restartable("health", services.health.sampler.run))
     # A worker's instances are monitored by the pool coordinator instead, and never move to another node.

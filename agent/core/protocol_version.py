@@ -79,6 +79,7 @@ RESTART_VERSION = 4  # the first version with the command `Restart`
 START_CHECK_VERSION = 4  # the first version with the RPC `check-start` (`agent.runtime.move_targets`)
 TARGET_PROBE_VERSION = 7  # the first version with the RPC `probe-clients` (`agent.runtime.move_targets`)
 SPACE_VERSION = 7  # the first version with the RPC `free-space` (`agent.services.space`)
+DIAGNOSIS_VERSION = 7  # the first version with the RPC `diagnoses` (`agent.services.diagnosis`)
 HISTORY_VERSION = 6  # the first version that keeps a history of compared files
 COMPARISON_VERSION = 4  # the first version that compares directories and packages, and copies files
 CERTIFICATE_RULE_VERSION = 7  # the first version that compares only a server's certificate by its expiry

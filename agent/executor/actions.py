@@ -171,6 +171,8 @@ class ActionRunner:
         """Start an action in a new task. Its result is passed to the `on_finished` callback."""
         self._in_progress[request.id] = self._latest[request.tag] = running = _RunningAction(request)
         self._overtime.begin(request)
+        if request.action in {Action.RESTORE, Action.RECOVER}:
+            self._activity.add_start(request.tag)
         name = f"{request.action.value} {request.tag}"
         task = self._group.create_task(self._supervise(running), name=name)
         self._tasks.add(task)
@@ -265,6 +267,7 @@ class ActionRunner:
         try:
             await self._wait_until_deadline(running, kit, task)
             in_time = task.done() or cancelled.done()
+            was_waiting = monitor is not None and monitor.is_awaited
             running.took_ms = round((asyncio.get_running_loop().time() - running.started_s) * 1_000)
             if not task.done():
                 task.cancel()
@@ -286,9 +289,9 @@ class ActionRunner:
                 "the action did not exit when cancelled; one of its processes may be hung in the kernel",
             )
         elif not in_time:
-            self._report_result(
-                request, Outcome.TIMED_OUT, "; ".join([running.timeout_detail(), *_exception_notes(task)])
-            )
+            # The last answer of an awaited health check is the decisive part, so it comes first.
+            parts = [running.timeout_detail(), *_exception_notes(task)]
+            self._report_result(request, Outcome.TIMED_OUT, "; ".join(parts[::-1] if was_waiting else parts))
         else:
             if request.action is Action.CHECK:
                 self.check_durations_ms[request.tag] = running.took_ms

@@ -1,4 +1,4 @@
-"""Records the latest results and the recent output of each resource on this node, for display only.
+"""Records the latest results and the recent output of each resource on this node, for display and diagnosis.
 
 Invariants:
 - The memory per resource is bounded by `MAX_LINES` and `MAX_LINE_LENGTH`, however much a script prints.
@@ -7,6 +7,7 @@ Invariants:
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection
@@ -48,6 +49,27 @@ class ActivityLog:
         self.checks, self.actions = dict[Tag, ActionResult](), dict[Tag, ActionResult]()
         self._output = defaultdict[Tag, deque[OutputLine]](lambda: deque(maxlen=MAX_LINES))
         self._started = set[Tag]()
+        self.starts = dict[Tag, float]()  # The time at which the latest restore or recovery began.
+        self.problems = dict[
+            Tag, ActionResult
+        ]()  # The latest result of a start or a check, unless it passed.
+        self.needs_attention = asyncio.Event()  # Set when a start begins or a problem is recorded.
+        self._noteworthy = set[Tag]()
+
+    def add_start(self, tag: Tag) -> None:
+        """Record that a restore or a recovery begins."""
+        self.starts[tag] = time.time()
+        self._note(tag)
+
+    def take_noteworthy(self) -> set[Tag]:
+        """Return the resources that have had a start or a problem since the previous call."""
+        tags = self._noteworthy
+        self._noteworthy = set()
+        return tags
+
+    def _note(self, tag: Tag) -> None:
+        self._noteworthy.add(tag)
+        self.needs_attention.set()
 
     def add_result(self, tag: Tag, action: Action, outcome: Outcome, *, why: str, took_ms: int) -> None:
         """Record the result of an action. `why` must be free of secrets. A cancelled action has no result."""
@@ -59,13 +81,20 @@ class ActivityLog:
         elif action is not Action.CHECK or outcome is Outcome.OK:
             self._started.add(tag)
         is_stopped = action is Action.CHECK and outcome is Outcome.FAILED and tag not in self._started
-        (self.checks if action is Action.CHECK else self.actions)[tag] = ActionResult(
+        result = (self.checks if action is Action.CHECK else self.actions)[tag] = ActionResult(
             action=action.value,
             outcome=NOT_RUNNING if is_stopped else outcome.value,
             why=why,
             time=time.time(),
             took_ms=took_ms,
         )
+        if action in REMOVALS or is_stopped:
+            return
+        if outcome is Outcome.OK and not why:
+            self.problems.pop(tag, None)
+        else:
+            self.problems[tag] = result
+            self._note(tag)
 
     def add_line(self, tag: Tag, line: str) -> None:
         """Record a line of output. Repeats are counted, so that a periodic check does not displace others."""
@@ -82,6 +111,6 @@ class ActivityLog:
     def retain(self, tags: Collection[Tag]) -> None:
         """Forget all resources other than `tags`."""
         self._started.intersection_update(tags)
-        for records in (self.checks, self.actions, self._output):
+        for records in (self.checks, self.actions, self._output, self.starts, self.problems):
             for tag in records.keys() - tags:
                 del records[tag]

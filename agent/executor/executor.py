@@ -16,7 +16,7 @@ from agent.executor.controls import KitControls
 from agent.executor.drains import ClientDrains
 from agent.executor.exit_monitor import ExitMonitor
 from agent.executor.fault_injection import FaultInjector
-from agent.executor.health_checks import HealthChecks
+from agent.executor.health_checks import HealthChecks, HealthMonitor
 from agent.executor.interruptions import Interruptions
 from agent.executor.overtime import Overtime
 from agent.executor.probe import Probe
@@ -92,6 +92,10 @@ class KitExecutor:
             raise Unanswered(tag, "restore", reason)
         await self._restore_gate.require_open(tag)
         await self._prepare_start(tag)
+
+    def monitor_of(self, tag: Tag) -> HealthMonitor | None:
+        """Return the state of a resource's health check, or None if the resource has none."""
+        return self._health_checks.monitor_of(tag)
 
     def use(self, kits: Mapping[Tag, Kit[Any]], probes: Mapping[Tag, Probe]) -> None:
         """Use `kits` and the health checks `probes` for new work. Work in progress keeps its old kits."""

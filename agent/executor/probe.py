@@ -12,13 +12,14 @@ from __future__ import annotations
 import asyncio
 import os
 import ssl
+import time
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from enum import Enum, auto
 from http import HTTPStatus
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple
 
 from agent.config.model import Config
 from agent.config.schema.health_check import KEY, TRACK_KIT, HealthCheckTable
@@ -42,6 +43,7 @@ from recovery_kits.linux.script_checks import script_findings
 
 _HEALTHY_STATUSES = range(200, 400)
 _DISK_TIMEOUT_S = 2.0
+_CERTIFICATE_EXPIRED = 10  # OpenSSL's X509_V_ERR_CERT_HAS_EXPIRED.
 
 
 class Symptom(Enum):
@@ -65,6 +67,15 @@ class Tolerance(Enum):
     NONE = auto()
     LATE_ANSWERS = auto()
     BUSY_PORT = auto()  # Late answers, and also answers to other clients of the port.
+
+
+class ProbeProblem(NamedTuple):
+    """A result of a health check other than a pass."""
+
+    why: str  # It does not name the target.
+    time: float
+    is_response: bool
+    is_expired: bool  # The server's certificate has expired.
 
 
 _SYMPTOM_BY_STATUS: Mapping[int, Symptom] = {
@@ -92,6 +103,8 @@ class Probe:
         self.tracked = tracked  # Whether the check belongs to a `track` resource.
         self.has_start_timeouts = has_start_timeouts  # See `ResourceSetup`.
         self.symptom = Symptom.OTHER  # The symptom of the most recent failure.
+        self.last_problem: ProbeProblem | None = None  # None if the latest `run` has passed.
+        self._has_met_expiry = False
         self._endpoint, self._verifies = through or settings.endpoint, through is None
         self._request = _http_request(settings) if settings.kind in {"http", "https"} else b""
         self._disk = BlockingRunner("the disk", timeout_s=_DISK_TIMEOUT_S)
@@ -126,9 +139,13 @@ class Probe:
 
     async def run(self) -> Check:
         """Run the check once, and return its result with a reason that names the check's target."""
+        self._has_met_expiry = False
         result = await self.attempt()
         if result.health is Health.OK:
+            self.last_problem = None
             return result
+        is_response = result.health is Health.FAILED and self.symptom.is_response
+        self.last_problem = ProbeProblem(result.why, time.time(), is_response, self._has_met_expiry)
         return replace(result, why=_reason_prefix(self.settings, result.health) + result.why)
 
     async def validate(self) -> list[Finding]:
@@ -172,6 +189,7 @@ class Probe:
             return self._time_out(timeout_s)
         except ssl.SSLCertVerificationError as error:
             self._tls = None  # The CA file may be replaced before the next check.
+            self._has_met_expiry = error.verify_code == _CERTIFICATE_EXPIRED
             return Check.unknown(f"the server's certificate is not trusted: {error.verify_message}")
         except (BadResponseError, CommandFailed, ssl.SSLError) as error:
             return self._fail(str(error))

@@ -82,7 +82,8 @@ class ResourceGroup(ControlGroup):
     """
 
     def __init__(self, apps: Path, tag: str, run: Runner) -> None:
-        super().__init__(apps / f"{tag}.resource")
+        self.name = f"{tag}.resource"
+        super().__init__(apps / self.name)
         self._tag, self._run = tag, run
 
     async def run(

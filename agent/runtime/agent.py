@@ -56,6 +56,7 @@ from agent.executor.activity import ActivityLog
 from agent.executor.executor import KitExecutor
 from agent.executor.factory import KitFactory
 from agent.executor.fault_injection import FaultInjector
+from agent.executor.health_checks import HealthMonitor
 from agent.executor.overtime import Overtime
 from agent.executor.probe import address_findings, build_probes
 from agent.executor.replicas import InSyncSets
@@ -642,6 +643,10 @@ class Agent:
     def progress_of(self, tag: Tag) -> str:
         """Return the progress that a resource's kit last reported for its current action, or "" if none."""
         return self._executor.actions.progress_of(tag) if self._executor is not None else ""
+
+    def monitor_of(self, tag: Tag) -> HealthMonitor | None:
+        """Return the state of a resource's health check, or None if the resource has none."""
+        return self._executor.monitor_of(tag) if self._executor is not None else None
 
     def _time_left_ms(self, hierarchy: HierarchyId) -> int:
         return self._may_act_until.get(hierarchy, NEVER) - boottime_ms()

@@ -15,17 +15,17 @@ import msgspec
 from agent.comm.stats import PeerInfo
 from agent.core.conditions import Condition
 from agent.core.context import NodeContext
-from agent.core.enums import REMOVALS, OnShutdown, PathState, PeerStanding, Phase, Reason
+from agent.core.enums import REMOVALS, Action, OnShutdown, PathState, PeerStanding, Phase, Reason
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag
 from agent.core.messages import Maintenance, Register
-from agent.core.model import Hierarchy
+from agent.core.model import Hierarchy, Resource
 from agent.core.node import Node
 from agent.core.policy import maintenance, preconditions, vote_count
 from agent.core.policy.conditions import find_conditions
 from agent.core.policy.eligibility import best_successor, ineligibility_reason
 from agent.core.policy.explanation import NodeExplanation, explain
 from agent.core.policy.reconcile import restart_rejection
-from agent.core.state import Activity, HierarchyState
+from agent.core.state import Activity, Goal, HierarchyState
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,6 +42,24 @@ class LocalHierarchy:
     is_leaving: bool = False
     failure: str = ""  # the failed resource and the cause, or ""
     unrepaired: str = ""  # the same for a failure on which the hierarchy's maintenance prevents any action
+
+
+@dataclass(frozen=True, kw_only=True)
+class LocalResource:
+    """A snapshot of the state of one resource on this node."""
+
+    spec: Resource
+    hierarchy: HierarchyId
+    dependencies: frozenset[Tag]  # the direct and the indirect ones
+    has_failed: bool  # whether its failure is unrepaired, or still keeps the hierarchy away from this node
+    is_doubtful: bool  # whether its latest action was inconclusive
+    is_starting: bool  # whether it is to run, but is not active yet
+    is_steady: bool  # whether it may be active, and is not being started, recovered or stopped
+
+    @property
+    def has_fault(self) -> bool:
+        """Return whether the resource has failed, or its health is unknown."""
+        return self.has_failed or self.is_doubtful
 
 
 class ClusterView:
@@ -176,6 +194,26 @@ class ClusterView:
             )
             for name, machine in self._node_context.machines.items()
         }
+
+    def local_resource(self, tag: Tag) -> LocalResource | None:
+        """Return the state of a resource on this node, or None if it is not configured."""
+        context = self._node_context
+        for name, machine in context.machines.items():
+            if (record := machine.state.resources.get(tag)) is None:
+                continue
+            is_active = record.activity is Activity.ACTIVE
+            is_barred = any(failure.tag == tag and not failure.yielded for failure in context.state.failures)
+            is_changing = record.running is not None and record.running.action is not Action.CHECK
+            return LocalResource(
+                spec=machine.spec_of(tag),
+                hierarchy=name,
+                dependencies=machine.dependencies(tag),
+                has_failed=bool(record.failed_why) or (is_barred and not is_active),
+                is_doubtful=bool(record.unknown_why),
+                is_starting=machine.state.goal is Goal.UP and not (is_active or record.is_excluded),
+                is_steady=record.activity is not Activity.INACTIVE and not is_changing,
+            )
+        return None
 
     def resources_in_service(self) -> dict[Tag, Hierarchy]:
         """Return the resources that this node owns, runs and is not removing, each with its hierarchy."""

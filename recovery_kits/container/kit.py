@@ -44,9 +44,12 @@ from recovery_kits.contract import (
 )
 from recovery_kits.linux.runtime_record import RuntimeRecord
 from recovery_kits.linux.shutdown import shutdown_deadline, wait_for_shutdown
+from recovery_kits.sdk.log_lines import find_decisive_line, lead_with
 from recovery_kits.sdk.results import LAST_LINES, last_lines
+from recovery_kits.sdk.traces import LeavesTraces, Traces
 from recovery_kits.sdk.workload import ShowsWorkload, Workload
 
+LOG_LINES = 40  # The lines of a failed start that are searched for the decisive one.
 POLL_INTERVAL_S = 0.5
 # The share of `timeouts.quick_check` for which the engine may take to inspect the container. A hung engine
 # would otherwise time out the check, which counts as a failure of the container.
@@ -123,7 +126,7 @@ class ContainerParameters:
                 )
 
 
-class ContainerKit(Kit[ContainerParameters], VerifiesTakeover, ShowsWorkload):
+class ContainerKit(Kit[ContainerParameters], VerifiesTakeover, ShowsWorkload, LeavesTraces):
     """Creates, checks and deletes one Podman or Docker container."""
 
     kind = "container"
@@ -134,6 +137,7 @@ class ContainerKit(Kit[ContainerParameters], VerifiesTakeover, ShowsWorkload):
 
     def __init__(self, parameters: ContainerParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
+        self._is_out_of_memory = False  # The result of the last inspection.
         # The main process that the container had when it was last seen running. The name is part of the
         # record's path, so that a reconfigured resource does not inherit the record of another container.
         self._record = RuntimeRecord(f"{self.kind}/{parameters.engine}-{parameters.name}", tools)
@@ -387,7 +391,11 @@ class ContainerKit(Kit[ContainerParameters], VerifiesTakeover, ShowsWorkload):
         state = await self._inspect_or_raise(action)
         if state is None or state.failure_reason:
             reason = state.failure_reason if state else "the container was deleted while it was starting"
-            raise self.error(action, "; ".join([reason, *await self._log_tail()]))
+            lines = await self._log_tail()
+            for line in lines:  # The stop that follows deletes the container's log.
+                self.tools.log(line)
+            summary = "; ".join([reason, *lines[-LAST_LINES:]])
+            raise self.error(action, lead_with(find_decisive_line(lines), summary, summary))
         return (await self.quick_check()).why
 
     async def _delete(self, action: str) -> None:
@@ -401,11 +409,19 @@ class ContainerKit(Kit[ContainerParameters], VerifiesTakeover, ShowsWorkload):
                 f"the container {self.parameters.name} still exists after deletion (state: {state.status})",
             )
 
+    def traces(self) -> Traces:
+        """Return the command that prints the container's log, and whether the container ran out of memory."""
+        name = self.parameters.name
+        return Traces(
+            command=(self.parameters.engine, "logs", name, "--tail", str(LOG_LINES), "--since"),
+            out_of_memory=name if self._is_out_of_memory else "",
+        )
+
     async def _log_tail(self) -> list[str]:
         lines = list[str]()
         name, engine = self.parameters.name, self.parameters.engine
         try:
-            await self.tools.run(engine, "logs", "--tail", str(LAST_LINES), name, log=lines.append)
+            await self.tools.run(engine, "logs", "--tail", str(LOG_LINES), name, log=lines.append)
         except (CommandFailed, OSError):
             return []
         return lines
@@ -433,6 +449,7 @@ class ContainerKit(Kit[ContainerParameters], VerifiesTakeover, ShowsWorkload):
         state = await inspect_container(self.tools.run, self.parameters.engine, self.parameters.name)
         # Podman reports a container that is stopping as not running, but still with its PID.
         main = MainProcess.find(state.pid) if state is not None and state.pid else None
+        self._is_out_of_memory = state is not None and state.out_of_memory and not state.running
         self._main_pid = main.pid if main is not None else 0
         if main is not None:
             self._record.write(msgspec.json.encode(main).decode())

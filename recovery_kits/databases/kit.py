@@ -43,6 +43,7 @@ from recovery_kits.databases.unit import ServerUnit
 from recovery_kits.linux.processes import Process
 from recovery_kits.linux.shutdown import ShutdownResult, follow_shutdown
 from recovery_kits.linux.users import as_user
+from recovery_kits.sdk.traces import LeavesTraces, Traces
 from recovery_kits.sdk.units import RunsUnit
 from recovery_kits.sdk.workload import ShowsWorkload, Workload
 from recovery_kits.systemd.unit import QUERY_ERRORS
@@ -150,7 +151,9 @@ class Installation:
 Installed = TypeVar("Installed", bound=Installation)
 
 
-class DatabaseKit(Kit[DatabaseParameters], ServesClients, RunsUnit, ShowsWorkload, Generic[Installed]):
+class DatabaseKit(
+    Kit[DatabaseParameters], ServesClients, RunsUnit, ShowsWorkload, LeavesTraces, Generic[Installed]
+):
     """Base class for kits that run one database server whose data directory moves with the hierarchy."""
 
     brings, looks_at = (), ("files",)
@@ -316,6 +319,12 @@ class DatabaseKit(Kit[DatabaseParameters], ServesClients, RunsUnit, ShowsWorkloa
     def processes(self) -> Collection[int]:
         """Return the processes in the control group, and the main process, which may be outside it."""
         return {*super().processes(), *(process.pid for process in self.server.main_processes())}
+
+    def traces(self) -> Traces:
+        """Return the server's unit, or else the logs of the kit's own start."""
+        if self._unit is not None:
+            return Traces(units=(self._unit.name,))
+        return Traces(files=tuple(self.server.log_offsets) or (self.server.log,))
 
     async def find_workload(self, action: Action) -> Workload:
         """Return the processes of a shutdown. The kit reports the progress of a start itself."""
@@ -494,8 +503,8 @@ class DatabaseKit(Kit[DatabaseParameters], ServesClients, RunsUnit, ShowsWorkloa
 
     async def _exit_reason(self) -> str:
         if self._unit is None:
-            return await self.server.log_tail()
-        return f"{self.program} is not running on {self.parameters.data}, and {await self._unit.describe()}"
+            return await self.server.explain_exit()
+        return await self._unit.explain_exit(f"{self.program} is not running on {self.parameters.data}")
 
     async def _wait_until_ready(self, installed: Installed) -> Check:
         """Wait until the server accepts connections or exits, and return its health.

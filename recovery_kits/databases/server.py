@@ -28,6 +28,7 @@ from recovery_kits.linux import processes
 from recovery_kits.linux.processes import Process, ProcessFilter
 from recovery_kits.linux.users import as_user
 from recovery_kits.sdk import results
+from recovery_kits.sdk.log_lines import find_decisive_line, lead_with
 
 KILL_TIMEOUT_S = 10.0  # How long to wait for killed processes to exit.
 POLL_INTERVAL_S = 0.1
@@ -36,6 +37,7 @@ _LAUNCHER = "setsid"
 # A process started with `&` would ignore SIGINT, so the shell uses `setsid --fork` instead.
 _IN_BACKGROUND = f'exec {_LAUNCHER} --fork "$@" </dev/null >>"$0" 2>&1'
 _LAST_BYTES = 4_096  # How much of the log's tail is read for an error message.
+_START_BYTES = 64 << 10  # How much of the output of a start is searched for its decisive line.
 _PREFIX = re.compile(  # The timestamp and other fields that precede the severity in a log line.
     r"^.*?(?=\b(?:LOG|WARNING|ERROR|FATAL|PANIC|HINT|DETAIL): |\[(?:Note|System|Warning|ERROR)\] )"
 )
@@ -116,6 +118,19 @@ class DatabaseServer:
             if tail := await asyncio.to_thread(summarize_log, log, offset):
                 return tail
         return f"the database server exited without output; see {next(iter(offsets))}"
+
+    async def explain_exit(self) -> str:
+        """Return the decisive line that the server has logged since its start, followed by its last lines."""
+        tail = await self.log_tail()
+        return lead_with(await asyncio.to_thread(self._find_decisive_line), tail, tail)
+
+    def _find_decisive_line(self) -> str:
+        for log, offset in self.log_offsets.items():
+            with suppress(OSError), log.open("rb") as file:
+                file.seek(offset)
+                if line := find_decisive_line(file.read(_START_BYTES).decode(errors="replace").split("\n")):
+                    return _PREFIX.sub("", line)
+        return ""
 
     def _timed_scan(self) -> tuple[list[Process], float]:
         started_s = time.thread_time()

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from recovery_kits.contract import CommandFailed, Finding
 from recovery_kits.systemd.guarded_unit import GuardedUnit
-from recovery_kits.systemd.unit import QUERY_ERRORS, UnitStatus, describe_output, query_unit
+from recovery_kits.systemd.unit import QUERY_ERRORS, UnitStatus, describe_output, explain_failure, query_unit
 from recovery_kits.systemd.validation import load_findings
 
 STOP_REQUEST_TIMEOUT_S = 5.0  # If systemd hangs, the kit signals the server itself.
@@ -65,6 +65,12 @@ class ServerUnit(GuardedUnit):
         """Return the unit's state and its last output, for an error message."""
         status = await self.status()
         return f"{self.name} is {status}{await describe_output(self._tools.run, status)}"
+
+    async def explain_exit(self, problem: str) -> str:
+        """Return the decisive line of a failed start, if any, with `problem` and the unit's state."""
+        status = await self.status()
+        reason = f"{problem}, and {self.name} is {status}"
+        return await explain_failure(self._tools.run, status, reason, is_start=True)
 
     async def findings(self) -> list[Finding]:
         """Check that systemd can load the unit, and that the unit runs a process."""

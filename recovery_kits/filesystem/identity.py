@@ -15,6 +15,7 @@ def describe_storage(parameters: FilesystemParameters) -> Storage:
         root=parameters.mount_point,
         source=Path(parameters.device) if _has_local_path(parameters) else None,
         volatile=parameters.type in {"tmpfs", "ramfs"},
+        read_only="ro" in parameters.flags,
     )
 
 

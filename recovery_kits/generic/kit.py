@@ -23,6 +23,8 @@ from recovery_kits.generic.lifekeeper import lifekeeper_findings
 from recovery_kits.linux.obstacles import FindsObstacles, StopScope, unusable_stop_programs
 from recovery_kits.linux.script_checks import interpreter_findings, script_findings
 from recovery_kits.linux.shutdown import shutdown_deadline, wait_for_leftovers
+from recovery_kits.sdk.log_lines import find_decisive_line, lead_with
+from recovery_kits.sdk.results import last_lines
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -156,7 +158,7 @@ class GenericKit(Kit[GenericParameters], FindsObstacles):
         try:
             await self._run(Action.CHECK, script)
         except CommandFailed as error:
-            return Check.failed(str(error))
+            return Check.failed(await _describe_failure(error, script))
         except OSError as error:
             if error.filename == str(script):  # The script or its interpreter is missing.
                 return Check.failed(await _describe_failure(error, script))
@@ -214,6 +216,8 @@ async def _describe_failure(error: Exception, script: Path) -> str:
     The kernel reports a missing interpreter as a missing script, so inspect the `#!` line if the script
     exists.
     """
+    if isinstance(error, CommandFailed):
+        return lead_with(find_decisive_line(error.output.split("\n")), str(error), last_lines(error.output))
     if not isinstance(error, FileNotFoundError) or not await asyncio.to_thread(script.exists):
         return str(error)
     findings = await asyncio.to_thread(interpreter_findings, script)

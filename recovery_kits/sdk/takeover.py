@@ -94,6 +94,7 @@ class Storage:
     root: Path
     source: Path | None = None  # the directory or image file that backs the tree, if there is one
     volatile: bool = False  # True if the contents are lost when the resource stops, as with tmpfs
+    read_only: bool = False  # True if the tree is meant to be read-only
 
 
 class ProvidesStorage(ABC):

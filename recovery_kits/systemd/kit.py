@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated
 
 import psutil
@@ -36,6 +36,7 @@ from recovery_kits.contract import (
 )
 from recovery_kits.linux.runtime_record import RuntimeRecord
 from recovery_kits.linux.shutdown import shutdown_deadline, wait_for_leftovers
+from recovery_kits.sdk.traces import LeavesTraces, Traces
 from recovery_kits.sdk.units import RunsUnit
 from recovery_kits.sdk.workload import ShowsWorkload, Workload
 from recovery_kits.systemd import timer
@@ -50,7 +51,7 @@ from recovery_kits.systemd.health import (
     check_stopped_wrapper,
     check_without_process,
 )
-from recovery_kits.systemd.unit import QUERY_ERRORS, UnitStatus, describe_output, query_unit
+from recovery_kits.systemd.unit import QUERY_ERRORS, UnitStatus, explain_failure, query_unit
 from recovery_kits.systemd.validation import load_findings, unit_requirements
 
 _ENABLED = frozenset({"enabled", "enabled-runtime"})
@@ -86,7 +87,7 @@ class SystemdParameters:
             raise BadParameter("guard", f"only {', '.join(GUARDABLE)} units can be guarded; remove the key")
 
 
-class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload):
+class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload, LeavesTraces):
     """Manages one systemd unit, such as postgresql@15-main.service, as a resource."""
 
     kind = "systemd"
@@ -98,6 +99,7 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload):
     def __init__(self, parameters: SystemdParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
         self._pids = list[int]()  # The main processes of the unit and its members at the last check.
+        self._observed = list[UnitStatus]()  # The unit and its members at the last check or start.
         self._restarts = dict[str, RestartHistory]()  # The history of the unit and of each member, by name.
         # The ID of the latest invocation in which a unit with RemainAfterExit had a daemon.
         self._daemon_seen = RuntimeRecord(self.kind, tools)
@@ -228,6 +230,13 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload):
         """Return the PIDs of the application's main processes at the last check."""
         return tuple(self._pids)
 
+    def traces(self) -> Traces:
+        """Return the unit and the services that it wraps."""
+        return Traces(
+            units=tuple(dict.fromkeys([self.parameters.unit, *(unit.name for unit in self._observed)])),
+            out_of_memory=next((unit.name for unit in self._observed if unit.result == "oom-kill"), ""),
+        )
+
     async def validate(self) -> list[Finding]:
         """Check that the unit can be loaded, and that systemd cannot start it on a standby.
 
@@ -260,10 +269,14 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload):
         """Return the unit's files, programs, user and group, which must match on every node."""
         return await unit_requirements(self.tools.run, self.parameters.unit, self.tools.mounts)
 
-    async def _check(self, action: str) -> Check:
-        """Return the resource's health, or raise `WorksInPart`. The `QUERY_ERRORS` propagate."""
+    async def _check(self, action: str, after: str = "") -> Check:
+        """Return the resource's health, or raise `WorksInPart`. The `QUERY_ERRORS` propagate.
+
+        `after` is the verb of a systemctl command that has just started the unit.
+        """
         unit = await query_unit(self.tools.run, self.parameters.unit)
         members = [await query_unit(self.tools.run, name) for name in unit.members]
+        self._observed = [unit, *members]
         self._pids = [service.main_pid for service in (unit, *members) if service.main_pid]
         verdict = self._evaluate(unit)
         if unit.is_wrapper and (unit.stopped or not verdict.why):
@@ -271,10 +284,13 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload):
             verdict = judge(unit, [(member, self._evaluate(member)) for member in members])
         if isinstance(verdict, Degraded):
             raise WorksInPart(self.tools.tag, action, verdict.why)
-        if verdict.health is Health.FAILED and unit.active != "inactive":
+        if verdict.health is not Health.FAILED:
+            return verdict
+        reason = f"systemctl {after} succeeded, but {verdict.why}" if after else verdict.why
+        if unit.active != "inactive":
             source = members[0] if members and not unit.stopped else unit
-            return Check.failed(verdict.why + await describe_output(self.tools.run, source))
-        return verdict
+            reason = await explain_failure(self.tools.run, source, reason, is_start=bool(after))
+        return Check.failed(reason)
 
     def _evaluate(self, unit: UnitStatus) -> Check | Degraded:
         """Return the verdict on the unit or on one of its members, and record what was observed."""
@@ -317,16 +333,20 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload):
         if failed := [service.name for service in units if service.active == "failed"]:
             await self._systemctl(action, failed, "reset-failed")
         self._restarts.clear()
+        self._observed = [replace(service, result="") for service in units]
         await timer.prepare_start(unit, self.tools)
         try:
             await self._systemctl(action, [unit.name], verb)
         except KitError as error:
-            output = await describe_output(self.tools.run, await self._status_or_raise(action))
-            raise self.error(action, error.reason.removesuffix(".") + output) from error
+            unit = self._observed[0] = await self._status_or_raise(action)
+            reason = await explain_failure(
+                self.tools.run, unit, error.reason.removesuffix("."), is_start=True
+            )
+            raise self.error(action, reason) from error
         if self._guarded:
             self._guarded.note_start()
-        if (check := await self._check_or_raise(action)).health is Health.FAILED:
-            raise self.error(action, f"systemctl {verb} succeeded, but {check.why}")
+        if (check := await self._check_or_raise(action, verb)).health is Health.FAILED:
+            raise self.error(action, check.why)
 
     async def _stop(self, action: str, running: list[UnitStatus]) -> list[UnitStatus]:
         """Stop the unit, verify that the `running` units have stopped, and return their new states."""
@@ -352,9 +372,9 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload):
         except (CommandFailed, OSError) as error:
             raise self.error(action, f"systemctl {verb}: {error}") from error
 
-    async def _check_or_raise(self, action: str) -> Check:
+    async def _check_or_raise(self, action: str, after: str = "") -> Check:
         try:
-            return await self._check(action)
+            return await self._check(action, after)
         except QUERY_ERRORS as error:
             raise self.error(action, f"cannot query systemd: {error}") from error
 

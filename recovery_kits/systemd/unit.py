@@ -15,13 +15,15 @@ from agent.system.text import shell_word
 from agent.system.unit_properties import parse_commands, parse_unit, show_arguments, split_list
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.linux.cgroups import pids_in
+from recovery_kits.sdk.log_lines import MAX_LINES, find_decisive_line
 from recovery_kits.sdk.output import read_output
-from recovery_kits.sdk.results import LAST_LINES, last_lines
+from recovery_kits.sdk.results import last_lines
 
 QUERY_ERRORS = (CommandFailed, OSError, ValueError)  # The exceptions that `query_unit` raises.
 # The mount points of systemd's cgroup hierarchy on a unified, a hybrid and a legacy host.
 CGROUP_MOUNTS = ("/sys/fs/cgroup", "/sys/fs/cgroup/unified", "/sys/fs/cgroup/systemd")
 JOURNAL_TIMEOUT_S = 1.0  # A hung journal must not delay the recovery.
+CRASH_PERIOD_S = 30  # An older line does not explain why a check has failed.
 _COMMANDS = ("ExecStartPre", "ExecStart", "ExecStartPost", "ExecStop", "ExecStopPost")
 _PROPERTIES = (
     *("LoadState", "ActiveState", "SubState", "Result", "UnitFileState", "TriggeredBy", "Job", "SourcePath"),
@@ -141,16 +143,35 @@ async def query_unit(run: Run, name: str) -> UnitStatus:
     )
 
 
+async def explain_failure(run: Run, unit: UnitStatus, reason: str, *, is_start: bool) -> str:
+    """Return the decisive line of the unit's latest run and then `reason`, whose end may be cut.
+
+    Without such a line, the last lines of the run follow `reason`. A run that a signal has killed has none.
+    """
+    output = await _read_journal(run, unit, *(() if is_start else (f"--since=-{CRASH_PERIOD_S}s",)))
+    if not unit.main_killed and (line := find_decisive_line(output.split("\n"), is_start=is_start)):
+        return f"{line} ({reason}){_format_output(unit, '')}"
+    return reason + _format_output(unit, output)
+
+
 async def describe_output(run: Run, unit: UnitStatus) -> str:
     """Return a suffix for an error message, with the last lines of the unit's latest run if it logged any."""
-    lines = ""
+    return _format_output(unit, await _read_journal(run, unit))
+
+
+async def _read_journal(run: Run, unit: UnitStatus, *filters: str) -> str:
+    """Return the end of the output of the unit's latest run, or "" if it is unavailable."""
     if unit.invocation:
-        options = ("--quiet", "--no-pager", "--output=cat", f"--lines={LAST_LINES}")
+        options = ("--quiet", "--no-pager", "--output=cat", f"--lines={MAX_LINES}", *filters)
         with suppress(CommandFailed, OSError):  # TimeoutError is an OSError.
             async with asyncio.timeout(JOURNAL_TIMEOUT_S):
-                lines = await read_output(
+                return await read_output(
                     run, "journalctl", *options, f"_SYSTEMD_INVOCATION_ID={unit.invocation}"
                 )
+    return ""
+
+
+def _format_output(unit: UnitStatus, lines: str) -> str:
     output = f": {last_lines(lines)}" if lines.strip() else ""
     return f"{output}; for details, run `journalctl -u {shell_word(unit.name)}`"
 

@@ -49,6 +49,7 @@ from agent.services.certificates import CertificateMonitor
 from agent.services.config_files.follow.standby import SettingsFollower
 from agent.services.connections.flows import ReplicatedFlows
 from agent.services.connections.tracker import ConnectionTracker
+from agent.services.diagnosis.monitor import DiagnosisMonitor
 from agent.services.drill_cleanup import DrillCleanup
 from agent.services.gateways import GatewayService
 from agent.services.health_policies import HierarchyHealth
@@ -115,6 +116,7 @@ RESTARTABLE: dict[str, tuple[object, str]] = {
     "account drift": (AccountMonitor, "run"),
     "unused routes": (UnusedRoutes, "run"),
     "store check": (StoreCheck, "run"),
+    "diagnosis": (DiagnosisMonitor, "run"),
     "free space": (SpaceMonitor, "run"),
     "operations": (OperationRecords, "run"),
     "footprints": (Footprints, "run"),

@@ -121,16 +121,21 @@ class Facade:
             breaches=[policy for policy in self.watched().policies if policy.breached],
             closing_rules=_closing_rules(agent.config),
             filesystems=self._services.space.views() if self._services.space is not None else [],
+            diagnoses=self._services.diagnosis.shared.list_all() if self._services.diagnosis else [],
         )
 
     def changes(self) -> object:
         """Return a cheap token for change detection.
 
-        The token changes whenever any node's state report gets a new revision or this node logs a new event.
+        The token changes whenever any node's state report gets a new revision or a new cause, or this node
+        logs a new event.
         """
         state, newest = self._agent.node.state, self._agent.notices.newest(1, 0)
         reports = (state.published, *(peer.report for peer in state.peers.values()))
-        return [report.revision for report in reports if report is not None], [notice.id for notice in newest]
+        revisions = [report.revision for report in reports if report is not None]
+        if self._services.diagnosis is not None:
+            revisions.append(self._services.diagnosis.shared.changes)
+        return revisions, [notice.id for notice in newest]
 
     async def events(self, limit: int, after: int) -> list[EventView]:
         """Return this node's newest `limit` events or, if `after` is not 0, the first ones after that ID."""

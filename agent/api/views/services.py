@@ -12,6 +12,7 @@ from agent.services.approvals import Approvals
 from agent.services.backups import BackupSchedule
 from agent.services.conditions import ClusterConditions
 from agent.services.config_files.service import ConfigFiles
+from agent.services.diagnosis.monitor import DiagnosisMonitor
 from agent.services.explain import Explainer
 from agent.services.health_policies import HierarchyHealth
 from agent.services.hosts.service import HostService
@@ -49,3 +50,4 @@ class Services:
     drills: Drills
     sign_outs: SignOuts
     space: SpaceMonitor | None = None  # Every agent has one.
+    diagnosis: DiagnosisMonitor | None = None  # Every agent has one.

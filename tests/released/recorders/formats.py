@@ -54,6 +54,7 @@ from agent.services.config_files import search
 from agent.services.config_files.follow import messages as following
 from agent.services.config_files.follow.staging import StagedSet
 from agent.services.config_files.messages import FileContent, FileReport, FileRequest, Manifest, ReturnedFile
+from agent.services.diagnosis.sharing import CauseList
 from agent.services.hosts.messages import GuidedRun, HostRecord, HostReport, HostRequest
 from agent.services.pools import messages, override_sync
 from agent.services.pools.hooks import HookRecord
@@ -155,6 +156,7 @@ FORMATS: dict[str, Any] = {
     "check-failures request": move_targets._FailureRequest,
     "check-failures response": list[str],
     "probe-clients request": str,
+    "diagnoses request": CauseList,
     "free-space request": list[SpaceRecord],
     "free-space response": list[SpaceRecord],
     "low-space.json": list[SpaceRecord],

@@ -1,0 +1,168 @@
+"""Reads what the journal and an application's log files hold about a period of time.
+
+Invariants:
+- Only child processes open the files, so a hung disk blocks no thread, and a cancellation ends the access.
+- No symbolic link to a log is followed, because the application's user controls its log directory.
+- A line from before the period is never returned.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+
+from agent.decoding import decode_json
+from recovery_kits.contract import CommandFailed
+from recovery_kits.sdk.log_lines import MAX_LINES
+
+Run = Callable[..., Awaitable[str]]
+
+LOG_ROOT = Path("/var/log")
+MAX_FILES = 3
+TAIL_BYTES = 64 << 10
+# The MESSAGE_ID with which systemd reports that the kernel has killed a unit's process for lack of memory.
+_OOM_KILL_ID = "fe6faa94e7774663a0da52717891d8ef"
+_FIELDS = "MESSAGE,MESSAGE_ID,UNIT,UNIT_RESULT,EXIT_CODE,EXIT_STATUS"
+_KERNEL_OOM = re.compile(r"task_memcg=(?P<cgroup>[^,]+),task=(?P<task>.*?),pid=")
+_TIME_OF_DAY = re.compile(r"(?<!\d)(\d\d?):(\d\d):(\d\d)(?![\d:])")
+_NOT_ERROR_LOG = re.compile(r"access|slow|audit|\.(?:\d+|gz|xz|zst)$")
+_DAY_S = 86_400
+_ZONE_STEP_S = 900  # Every time zone's offset is a multiple of this.
+_WRITE_DELAY_S = 2  # The tolerated difference between a line's timestamp and the time of its write.
+
+
+class Period(NamedTuple):
+    """An interval of Unix time."""
+
+    since: float
+    until: float
+
+
+class Journal(NamedTuple):
+    """The journal's entries about some units."""
+
+    lines: list[str]  # The output of the units' processes.
+    out_of_memory: str = ""  # The unit that was killed for lack of memory.
+    kill: str = ""  # The statement of systemd that a signal has killed a unit's process.
+
+
+async def read_journal(run: Run, units: Sequence[str], period: Period) -> Journal:
+    """Return the entries of `units`. Raise CommandFailed or OSError if journalctl fails."""
+    selection = [f"--unit={unit}" for unit in units]
+    return parse_journal(
+        await _run_journalctl(run, period, *selection, "--output=json", f"--output-fields={_FIELDS}")
+    )
+
+
+def parse_journal(output: str) -> Journal:
+    """Parse the output of `journalctl --output=json`, and skip the entries that are not plain text."""
+    lines = list[str]()
+    out_of_memory = ""
+    kill = ""
+    for row in output.split("\n"):
+        try:
+            entry = decode_json(row.encode(errors="replace"), type=dict[str, Any])
+        except msgspec.MsgspecError:
+            continue
+        text = entry.get("MESSAGE")
+        unit = entry.get("UNIT")  # Only systemd's own entries have this field.
+        if not isinstance(text, str):
+            continue
+        if not isinstance(unit, str):
+            lines += text.split("\n")
+        elif entry.get("MESSAGE_ID") == _OOM_KILL_ID or entry.get("UNIT_RESULT") == "oom-kill":
+            out_of_memory = unit
+        elif entry.get("EXIT_CODE") == "killed" and entry.get("EXIT_STATUS") == "9":
+            kill = kill or text
+    return Journal(lines[-MAX_LINES:], out_of_memory, kill)
+
+
+async def find_kernel_kill(run: Run, cgroups: Collection[str], period: Period) -> str:
+    """Return the program that the kernel has killed for lack of memory in one of `cgroups`, or "".
+
+    A control group is given by the last components of its path. Raise CommandFailed or OSError on failure.
+    """
+    for kill in _KERNEL_OOM.finditer(await _run_journalctl(run, period, "--dmesg", "--output=cat")):
+        if any(f"/{cgroup}/" in f"{kill['cgroup']}/" for cgroup in cgroups):
+            return kill["task"]
+    return ""
+
+
+def list_log_locations(units: Sequence[str]) -> list[Path]:
+    """Return the files and directories in which distributions let the applications of `units` log."""
+    stems = [unit.rpartition(".")[0].partition("@")[0] for unit in units]
+    names = dict.fromkeys(name for stem in stems for name in (stem, stem.removesuffix("-server")) if name)
+    return [LOG_ROOT / f"{name}{suffix}" for name in names for suffix in ("", ".log")]
+
+
+async def read_files(run: Run, locations: Sequence[Path], period: Period, units: Sequence[str]) -> list[str]:
+    """Return the lines of the period from the log files at or directly in `locations`.
+
+    If some files are named after the instance of a unit, the others belong to other instances. Raise OSError
+    if a program cannot be started.
+    """
+    script = 'find "$@" -maxdepth 1 -type f -printf "%T@ %s %p\\n" 2>/dev/null; :'
+    listing = await run("sh", "-c", script, "sh", *map(str, locations), env={})
+    rows = re.findall(r"(?m)^(\d+\.\d+) (\d+) (/.*)$", listing)
+    files = [(float(modified), int(size), path) for modified, size, path in rows]
+    files = [file for file in files if not _NOT_ERROR_LOG.search(Path(file[2]).name)]
+    instances = [found[1] for unit in units if (found := re.search(r"@(.+)\.", unit))]
+    own = [file for file in files if any(instance in Path(file[2]).name for instance in instances)]
+    lines = list[str]()
+    for modified, size, path in sorted(own or files)[-MAX_FILES:]:
+        if modified < period.since:
+            continue
+        skip = max(0, size - TAIL_BYTES)
+        options = ("iflag=nofollow,nonblock,skip_bytes,count_bytes", f"skip={skip}", f"count={size - skip}")
+        try:
+            tail = await run("dd", f"if={path}", *options, "bs=64K", "status=none", env={})
+        except CommandFailed:  # The file has been rotated.
+            continue
+        lines += select_period(tail.split("\n")[1 if skip else 0 :], modified, period)
+    return lines
+
+
+def select_period(lines: Sequence[str], modified: float, period: Period) -> list[str]:
+    """Return the lines of a period from the end of a log file that was last written at the time `modified`.
+
+    The file's time dates its last timestamp, so neither the date's format nor the time zone has to be known.
+    A line without a timestamp belongs to the previous one. If the last write had no timestamp, only its last
+    line is known to be recent.
+    """
+    lines = [line for line in lines[-MAX_LINES:] if line.strip()]
+    stamps = [
+        (index, stamp) for index, line in enumerate(lines) if (stamp := _read_time_of_day(line)) is not None
+    ]
+    if not stamps:
+        return lines[-1:] if modified <= period.until else []
+    later = stamps[-1][1]
+    delay_s = (int(modified) - later) % _ZONE_STEP_S
+    if delay_s > _WRITE_DELAY_S:
+        return lines[-1:] if stamps[-1][0] < len(lines) - 1 and modified <= period.until else []
+    time = int(modified) - delay_s
+    start = len(lines)
+    end = len(lines)
+    for index, stamp in reversed(stamps):
+        # Concurrent writers can log slightly out of order.
+        time -= (later - stamp + _WRITE_DELAY_S) % _DAY_S - _WRITE_DELAY_S
+        later = stamp
+        if time < int(period.since):
+            break
+        start = index
+        if time > period.until:
+            end = index
+    return lines[start:end]
+
+
+def _read_time_of_day(line: str) -> int | None:
+    found = _TIME_OF_DAY.search(line[:60])
+    return None if found is None else int(found[1]) * 3_600 + int(found[2]) * 60 + int(found[3])
+
+
+async def _run_journalctl(run: Run, period: Period, *options: str) -> str:
+    limits = (f"--since=@{period.since:.3f}", f"--until=@{period.until:.3f}", f"--lines={MAX_LINES}")
+    return await run("journalctl", "--quiet", "--no-pager", *limits, *options, env={})

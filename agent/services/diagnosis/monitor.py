@@ -1,0 +1,249 @@
+"""Keeps a cause for each resource of this node that has failed, is being recovered or waits for its check.
+
+Invariants:
+- The monitor only reads the results that the executor has recorded. No action waits for it, and the core
+  never learns of a cause.
+- A cause outlasts the retries, the stop and the failover. It ends when the resource works again, or when the
+  core no longer holds its failure against this node.
+- The monitor sleeps while no resource is starting or has a fault.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from msgspec.structs import replace
+
+from agent.core.enums import Action, Outcome
+from agent.core.ids import Tag
+from agent.executor.activity import ActionResult, ActivityLog
+from agent.executor.health_checks import HealthMonitor
+from agent.process.resource_cgroup import ResourceGroup
+from agent.runtime.context import ServiceContext
+from agent.runtime.view import LocalResource
+from agent.services.diagnosis.findings import NO_SPACE, Findings, select_cause
+from agent.services.diagnosis.investigation import JOURNAL_DELAY_S, Investigator, Subject
+from agent.services.diagnosis.logs import Period
+from agent.services.diagnosis.sharing import SharedCauses
+from agent.system import causes
+from agent.system.causes import Cause
+from recovery_kits.contract import Kit, ProvidesStorage, ServesClients
+from recovery_kits.sdk.traces import LeavesTraces, Traces
+
+POLL_INTERVAL_S = 1.0
+CRASH_PERIOD_S = 15.0  # The log of this time before a crash is read, in addition to the check's interval.
+MAX_CRASH_PERIOD_S = 120.0
+WAIT_GRACE_S = 5.0  # A start that has waited this long for its health check gets a cause.
+REPEAT_INTERVAL_S = 15.0  # The pause between the diagnoses of a waiting start, or of repeated checks.
+MAX_CONCURRENT = 2  # The further diagnoses wait, so that many failures do not load the host.
+
+_STARTS = (Action.RESTORE.value, Action.RECOVER.value)
+_FAILURES = (Outcome.FAILED.value, Outcome.TIMED_OUT.value)
+
+
+@dataclass
+class _Episode:
+    """The state of the diagnosis of one resource, from a start or a failure until the resource works."""
+
+    cause: Cause | None = None
+    result: ActionResult | None = None  # The latest result that has been diagnosed.
+    since: float = 0.0  # The start of the period that the latest diagnosis has covered.
+    due_time: float = 0.0  # The time from which a wait or a repeated check is diagnosed.
+    task: asyncio.Task[None] | None = None
+
+
+class DiagnosisMonitor:
+    """The causes of the whole cluster, and the task that contributes those of this node."""
+
+    def __init__(
+        self,
+        context: ServiceContext,
+        activity: ActivityLog,
+        investigator: Investigator,
+        *,
+        kits: Callable[[], Mapping[Tag, Kit[Any]]],
+        monitor_of: Callable[[Tag], HealthMonitor | None],
+        redact: Callable[[str], str],
+    ) -> None:
+        self._context = context
+        self._activity = activity
+        self._investigator = investigator
+        self._kits = kits
+        self._monitor_of = monitor_of
+        self._redact = redact
+        self._episodes = dict[Tag, _Episode]()
+        self._slots = asyncio.Semaphore(MAX_CONCURRENT)
+        self._changed = asyncio.Event()
+        self.shared = SharedCauses(context)
+
+    async def run(self) -> None:
+        """Diagnose the failures of this node's resources until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._share())
+            while True:
+                self._activity.needs_attention.clear()
+                for tag in self._activity.take_noteworthy():
+                    self._episodes.setdefault(tag, _Episode())
+                for tag, episode in list(self._episodes.items()):
+                    self._advance(group, tag, episode)
+                self._publish()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(POLL_INTERVAL_S if self._episodes else None):
+                        await self._activity.needs_attention.wait()
+
+    async def _share(self) -> None:
+        while True:
+            self._changed.clear()
+            await self.shared.send()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(None if self.shared.is_settled else POLL_INTERVAL_S):
+                    await self._changed.wait()
+
+    def _publish(self) -> None:
+        before = self.shared.changes
+        self.shared.replace_own([episode.cause for episode in self._episodes.values() if episode.cause])
+        if self.shared.changes != before:
+            self._changed.set()
+
+    def _advance(self, group: asyncio.TaskGroup, tag: Tag, episode: _Episode) -> None:
+        """End an episode whose fault is over, or start its next diagnosis if one is due."""
+        resource = self._context.cluster.local_resource(tag)
+        if resource is None or not (resource.has_fault or resource.is_starting):
+            if episode.task is not None:
+                episode.task.cancel()
+            del self._episodes[tag]
+            return
+        if episode.task is not None and not episode.task.done():
+            return
+        now = self._context.clock.time()
+        result = self._activity.problems.get(tag)
+        is_waiting = (monitor := self._monitor_of(tag)) is not None and monitor.is_awaited
+        if episode.cause is not None and episode.cause.is_waiting and not (is_waiting or resource.has_fault):
+            episode.cause = None
+        if result is not None and result is not episode.result and resource.has_fault:
+            is_repeat = episode.result is not None and result.outcome == episode.result.outcome
+            if is_repeat and result.action not in _STARTS and now < episode.due_time:
+                return
+        elif is_waiting and now >= max(episode.due_time, self._activity.starts.get(tag, now) + WAIT_GRACE_S):
+            result = None
+        else:
+            return
+        episode.due_time = now + REPEAT_INTERVAL_S
+        episode.task = group.create_task(self._diagnose(resource, episode, result), name=f"cause of {tag}")
+
+    async def _diagnose(
+        self, resource: LocalResource, episode: _Episode, result: ActionResult | None
+    ) -> None:
+        """Find the cause of `result` or, if that is None, the reason why a start is still waiting."""
+        tag = resource.spec.tag
+        if tag not in self._kits():  # A reload has just deleted the resource.
+            return
+        period = self._find_period(resource, episode, result)
+        subject = self._describe_subject(resource, period)
+        findings = self._list_known(subject, result, has_failed=resource.has_failed)
+        previous = episode.result
+        episode.result = result or previous
+        episode.since = period.since
+        async with self._slots:
+            await self._investigator.complete(subject, findings)
+        cause = select_cause(findings)
+        known = episode.cause
+        if known is not None and _is_still_better(known, cause, findings, result=result, previous=previous):
+            cause = known
+        episode.cause = cause and replace(
+            cause,
+            nodes=[self._context.me],
+            hierarchy=resource.hierarchy,
+            tag=tag,
+            since_time=known.since_time if known else result.time if result else period.since,
+            is_waiting=episode.result is None,
+        )
+        self._activity.needs_attention.set()
+
+    def _find_period(self, resource: LocalResource, episode: _Episode, result: ActionResult | None) -> Period:
+        """Return the time from the latest start, or from shortly before the failure of a running resource."""
+        until = self._context.clock.time() if result is None else result.time
+        if result is None:
+            since = self._activity.starts.get(resource.spec.tag, until)
+        elif result.action in _STARTS:
+            since = until - result.took_ms / 1_000
+        elif episode.result is not None and episode.result.outcome in _FAILURES:
+            since = episode.since  # The check only confirms an earlier failure.
+        else:
+            interval_s = (resource.spec.check_interval_ms + result.took_ms) / 1_000
+            started = self._activity.starts.get(resource.spec.tag, 0.0)
+            since = until - min(CRASH_PERIOD_S + interval_s, MAX_CRASH_PERIOD_S)
+            since = max(since, started) if started < until else since
+        return Period(since, until + JOURNAL_DELAY_S)
+
+    def _describe_subject(self, resource: LocalResource, period: Period) -> Subject:
+        tag = resource.spec.tag
+        kits = self._kits()
+        kit = kits[tag]
+        group = kit.tools.group
+        # An address also depends on the application's filesystems, but does not use them.
+        uses_files = "files" in kit.looks_at or isinstance(kit, LeavesTraces)
+        is_application = uses_files and not (kit.aws_services or resource.spec.is_address)
+        ports = [kit.detected_port()] if isinstance(kit, ServesClients) else []
+        if (monitor := self._monitor_of(tag)) is not None and not monitor.probe.settings.command:
+            ports.append(monitor.probe.settings.endpoint.port)
+        return Subject(
+            tag=tag,
+            period=period,
+            traces=kit.traces() if isinstance(kit, LeavesTraces) else Traces(),
+            dependencies={tag, *(resource.dependencies if is_application else ())},
+            storages={
+                name: other.storage() for name, other in kits.items() if isinstance(other, ProvidesStorage)
+            },
+            cgroup=group.name if isinstance(group, ResourceGroup) else "",
+            pids=tuple(group.processes()) if group is not None else (),
+            ports=list(filter(None, ports)),
+        )
+
+    def _list_known(self, subject: Subject, result: ActionResult | None, *, has_failed: bool) -> Findings:
+        """Return the findings that need no I/O."""
+        since = subject.period.since
+        findings = Findings(
+            detail=result.why if result else "",
+            is_start=result is None
+            or result.action in _STARTS
+            or self._activity.starts.get(subject.tag, 0) >= since,
+            has_failed=result is None or (has_failed and result.outcome in _FAILURES),
+            out_of_memory=subject.traces.out_of_memory,
+        )
+        if not subject.traces.units:  # The output of systemctl only refers to the journal.
+            findings.lines = [line.text for line in self._activity.output(subject.tag) if line.time >= since]
+        monitor = self._monitor_of(subject.tag)
+        if monitor is not None and (problem := monitor.probe.last_problem) and problem.time >= since:
+            target = self._redact(monitor.probe.settings.target)
+            findings.expired_target = target if problem.is_expired else ""
+            findings.answer = f"{target}: {self._redact(problem.why)}"
+            findings.responds = problem.is_response
+        return findings
+
+
+def _is_still_better(
+    known: Cause,
+    new: Cause | None,
+    findings: Findings,
+    *,
+    result: ActionResult | None,
+    previous: ActionResult | None,
+) -> bool:
+    """Return whether a later diagnosis of the same fault has only seen less than the earlier one."""
+    if known.id in (causes.DISK_FULL, causes.NO_INODES) and findings.search(NO_SPACE):
+        # The filesystem may have been unmounted before it could be measured again.
+        return not any(
+            found.path == known.values["path"] and found.space for found in findings.filesystems
+        ) and (new is None or not new.is_fact)
+    if new is None:
+        return not known.is_fact
+    if result is None:  # A start that has got as far as its check is the better evidence.
+        return False
+    follows_check = previous is not None and previous.action not in _STARTS
+    is_new_attempt = result.action in _STARTS and not follows_check
+    return new.id == causes.OBSERVED and known.id != causes.OBSERVED and not is_new_attempt

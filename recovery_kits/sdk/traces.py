@@ -1,0 +1,25 @@
+"""The interface with which a kit names the places where a failure of its application leaves traces."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from pathlib import Path
+from typing import NamedTuple
+
+
+class Traces(NamedTuple):
+    """The logs of an application, and what its supervisor has last reported about it."""
+
+    units: tuple[str, ...] = ()  # The systemd units that run it.
+    files: tuple[Path, ...] = ()  # Its log files, apart from those that are named after a unit in /var/log.
+    # A command that prints its log. The Unix time from which the log is needed is appended as an argument.
+    command: tuple[str, ...] = ()
+    out_of_memory: str = ""  # The unit or container whose latest run was killed for lack of memory.
+
+
+class LeavesTraces(ABC):
+    """An additional base class for a kit whose application has a log. See `agent.services.diagnosis`."""
+
+    @abstractmethod
+    def traces(self) -> Traces:
+        """Return the application's logs. This method must not perform I/O."""

@@ -1,0 +1,148 @@
+"""The selection of the decisive line, on the output of Debian's applications."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from recovery_kits.sdk.log_lines import find_decisive_line, lead_with, strip_prefix
+
+# The output of a failed start, and its decisive line.
+STARTS = {
+    "postgresql": (
+        """Error: /usr/lib/postgresql/15/bin/pg_ctl start -D /var/lib/postgresql/15/main exited with status 1:
+2027-01-04 05:00:01.123 GMT [812] LOG:  unrecognized configuration parameter "shared_bufers" in file "a.conf"
+2027-01-04 05:00:01.123 GMT [812] FATAL:  configuration file "a.conf" contains errors
+pg_ctl: could not start server
+Examine the log output.""",
+        'LOG: unrecognized configuration parameter "shared_bufers" in file "a.conf"',
+    ),
+    "nginx": (
+        """2027/01/04 05:00:01 [emerg] 97#97: unknown directive "lisen" in /etc/nginx/nginx.conf:84
+nginx: configuration file /etc/nginx/nginx.conf test failed""",
+        '[emerg] unknown directive "lisen" in /etc/nginx/nginx.conf:84',
+    ),
+    "redis settings": (
+        """*** FATAL CONFIG FILE ERROR (Redis 7.0.15) ***
+Reading the configuration file, at line 2277
+>>> 'maxmemry 1g'
+Bad directive or wrong number of arguments""",
+        (
+            "FATAL CONFIG FILE ERROR (Redis 7.0.15): Reading the configuration file, at line 2277; "
+            "'maxmemry 1g'; Bad directive or wrong number of arguments"
+        ),
+    ),
+    "redis port": (
+        """311:M 04 Jan 2027 05:00:01.500 # WARNING Memory overcommit must be enabled! A save could fail.
+311:M 04 Jan 2027 05:00:01.501 # Warning: Could not create socket 127.0.0.1:6379: bind: Address already in use
+311:M 04 Jan 2027 05:00:01.501 # Failed listening on port 6379 (TCP), aborting.""",
+        "Failed listening on port 6379 (TCP), aborting.",
+    ),
+    "mariadb": (
+        """2027-01-04  5:00:01 0 [Warning] Could not increase number of max_open_files to more than 1024
+2027-01-04  5:00:01 0 [Note] InnoDB: Completed initialization of buffer pool
+2027-01-04  5:00:02 0 [ERROR] /usr/sbin/mariadbd: unknown variable 'max_conections=3'
+2027-01-04  5:00:02 0 [ERROR] Aborting""",
+        "[ERROR] /usr/sbin/mariadbd: unknown variable 'max_conections=3'",
+    ),
+    "apache": (
+        """AH00558: apache2: Could not reliably determine the server's fully qualified domain name
+AH00526: Syntax error on line 226 of /etc/apache2/apache2.conf:
+Invalid command 'Lisen', perhaps misspelled
+Action 'start' failed.
+The Apache error log may have more information.""",
+        (
+            "AH00526: Syntax error on line 226 of /etc/apache2/apache2.conf: "
+            "Invalid command 'Lisen', perhaps misspelled"
+        ),
+    ),
+    "gunicorn": (
+        """[2027-01-04 05:00:01 +0000] [55] [INFO] Booting worker with pid: 55
+[2027-01-04 05:00:01 +0000] [55] [ERROR] Exception in worker process
+Traceback (most recent call last):
+  File "/srv/app/app.py", line 1, in <module>
+    raise KeyError("cannot")
+KeyError: 'cannot'
+
+During handling of the above exception, another exception occurred:
+
+Traceback (most recent call last):
+  File "/srv/app/app.py", line 3, in <module>
+    import flsk
+ModuleNotFoundError: No module named 'flsk'
+[2027-01-04 05:00:01 +0000] [55] [INFO] Worker exiting (pid: 55)
+Traceback (most recent call last):
+  File "/usr/bin/gunicorn", line 33, in <module>
+gunicorn.errors.HaltServer: <HaltServer 'Worker failed to boot.' 3>""",
+        "ModuleNotFoundError: No module named 'flsk'",
+    ),
+    "haproxy": (
+        """[NOTICE]   (402) : haproxy version is 2.6.12-1
+[ALERT]    (402) : config : parsing [/etc/haproxy/haproxy.cfg:35]: unknown keyword 'bnd'
+[ALERT]    (402) : config : Fatal errors found in configuration.""",
+        "[ALERT] config : parsing [/etc/haproxy/haproxy.cfg:35]: unknown keyword 'bnd'",
+    ),
+    "java": (
+        """04-Jan-2027 05:00:01.100 WARNING [main] A cache is unavailable
+java.io.IOException: handled
+\tat Cache.open(Cache.java:3)
+Exception in thread "main" java.lang.IllegalStateException: startup
+\tat App.main(App.java:9)
+Caused by: java.net.UnknownHostException: db.example
+\t... 1 more""",
+        "java.net.UnknownHostException: db.example",
+    ),
+    "script": ("starting\ncannot reach the licence server\ncleaning up", "cannot reach the licence server"),
+    "no error": ("starting\nWARNING: could not read the cache\nready", ""),
+}
+
+
+@pytest.mark.parametrize("name", STARTS)
+def test_decisive_line_of_failed_start(name: str) -> None:
+    output, expected = STARTS[name]
+    assert find_decisive_line(output.split("\n")) == expected
+
+
+def test_errors_that_application_has_survived_do_not_explain_crash() -> None:
+    lines = [
+        "ERROR: a request has failed",
+        *["LOG: checkpoint complete"] * 5,
+        '2027-01-04 05:00:01.123 UTC [9] shop@shop FATAL:  password authentication failed for user "shop"',
+        "LOG: could not receive data from client: Connection reset by peer",
+    ]
+    assert find_decisive_line(lines, is_start=False) == ""
+    assert find_decisive_line([*lines, "PANIC: broken"], is_start=False) == "PANIC: broken"
+
+
+@pytest.mark.parametrize(
+    "prefix",
+    [
+        "2027-01-04T05:00:01.123456Z ",
+        "2027-01-04 14:00:01.123 JST [812] ",
+        "[2027-01-04 05:00:01 +0000] [55] ",
+        "[Mon Jan 04 05:00:01.123456 2027] ",
+        "311:M 04 Jan 2027 05:00:01.500 # ",
+        "04-Jan-2027 05:00:01.100 ",
+        "Jan  4 05:00:01 ",
+        "1798952401: ",
+    ],
+)
+def test_timestamp_and_pid_are_removed(prefix: str) -> None:
+    assert strip_prefix(f"{prefix}FATAL: port 80 at 12:00:00") == "FATAL: port 80 at 12:00:00"
+
+
+def test_reason_begins_with_decisive_line_unless_it_shows_that_early() -> None:
+    assert lead_with("no table", "exit 1: no table; bye", "no table; bye") == "exit 1: no table; bye"
+    assert lead_with("no table", "exit 1: bye", "bye") == "no table (exit 1: bye)"
+    assert lead_with("", "exit 1: bye", "bye") == "exit 1: bye"
+
+
+def test_shuffled_and_truncated_output_yields_one_line() -> None:
+    random = Random(1)
+    known = [line for output, _ in STARTS.values() for line in output.split("\n")]
+    for _ in range(200):
+        lines = [line[: random.choice([1, 30, 200])] for line in random.choices(known, k=random.randrange(9))]
+        found = find_decisive_line(lines, is_start=random.random() < 0.5)
+        assert "\n" not in found
+        assert len(found) <= sum(map(len, lines)) + 2 * len(lines)
