@@ -30,6 +30,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from agent.aws.access_log import AccessLog
 from agent.aws.errors import AwsError, AwsFault
 from agent.aws.metadata import OPERATION, Machine, local_mac_addresses, read_machine
 from agent.aws.pagination import fetch_all_pages
@@ -154,6 +155,7 @@ class AwsSession:
         # The monotonic time at which each MAC address was first seen, or -inf for those of the first read.
         self._first_seen_s: dict[str, float] = {}
         self._refresh_task: asyncio.Task[None] | None = None
+        self.access_log = AccessLog()
 
     @property
     def under_way(self) -> int:
@@ -237,11 +239,12 @@ class AwsSession:
                 ),
             )
 
-        if service == "ec2" and read_only:
-            return await fetch_all_pages(
-                (await self.load(service, role)).parameter_names(operation), parameters, send
-            )
-        return await send(parameters)
+        with self.access_log.watching(f"{service}:{operation}"):
+            if service == "ec2" and read_only:
+                return await fetch_all_pages(
+                    (await self.load(service, role)).parameter_names(operation), parameters, send
+                )
+            return await send(parameters)
 
     async def load(self, service: Service, role: str | None = None) -> Client:
         """Return the client for `service`, creating it and assuming `role` on first use. Raise AwsError on

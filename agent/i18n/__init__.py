@@ -44,6 +44,7 @@ class Texts(msgspec.Struct, frozen=True):
     why: dict[str, str]  # the explanations of status verdicts
     advice: dict[str, str]
     cause: dict[str, str]  # the causes of faults (`agent/system/causes.py`), as clauses
+    finding: dict[str, str]  # the other causes and the effects in `health.causes`, as clauses
     problem: dict[str, str]  # the problems that lower the health state
     notice: dict[str, NoticeExplanation]
     page: dict[str, str]  # the other texts of the web console

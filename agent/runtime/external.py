@@ -24,6 +24,7 @@ from agent.arbiters.contract import (
     WriteConflictError,
 )
 from agent.aws import AwsSession
+from agent.aws.access_log import AccessLog
 from agent.aws.errors import AwsError
 from agent.aws.resolver import REFRESH_INTERVAL_S, RESOLVER
 from agent.config.model import Config
@@ -40,6 +41,7 @@ from agent.fencing.factory import open_levels
 from agent.fencing.levels import NotFencedError
 from agent.runtime.pacing import Pacer
 from agent.runtime.platform import REAL_PLATFORM, Platform
+from agent.system import aws_access
 from agent.system.realtime import raise_thread_priority
 
 PROBE_TIMEOUT_S = 2.0
@@ -78,6 +80,7 @@ class ExternalRequests:
             read_timeout_ms=config.aws.read_timeout_ms,
             lease_ms=config.cluster.heartbeat.dead_after_ms,
         )
+        self.access_log = self._aws.access_log  # It also has the failures of the arbiter's sessions.
         self._levels = open_levels(config.fencing_levels, me, self._aws.ec2)
         self.warmed_up = asyncio.Event()  # Arbiter requests wait until `warm_up` sets this.
         self._tasks = set[asyncio.Task[None]]()
@@ -166,7 +169,9 @@ class ExternalRequests:
         await self.warmed_up.wait()
         try:
             async with (self._reads if request.write is None else self.writes).slot():
-                outcome, record, version, reason = await _request_all(arbiters, request, self._me)
+                outcome, record, version, reason = await _request_all(
+                    arbiters, request, self._me, self.access_log
+                )
         except Exception as error:  # noqa: BLE001 (the core needs a result before it can retry)
             _log.exception("A request to the arbiter failed unexpectedly.")
             outcome, record, version = ArbiterOutcome.UNANSWERED, None, None
@@ -234,7 +239,9 @@ class _ArbiterResult(NamedTuple):
     reason: str = ""
 
 
-async def _request_all(arbiters: Sequence[Arbiter], request: AskArbiter, me: NodeId) -> _ArbiterResult:
+async def _request_all(
+    arbiters: Sequence[Arbiter], request: AskArbiter, me: NodeId, log: AccessLog
+) -> _ArbiterResult:
     """Send a request to each arbiter in turn, and merge the results as if there were a single arbiter.
 
     There are two arbiters during an arbiter migration. After a compare-and-swap conflict at one, the
@@ -243,16 +250,17 @@ async def _request_all(arbiters: Sequence[Arbiter], request: AskArbiter, me: Nod
     records, conflict = list[VersionedRecord](), _ArbiterResult(ArbiterOutcome.OK)
     for arbiter, expected in zip(arbiters, split_version(request.expected, len(arbiters)), strict=True):
         write = request.write if conflict.outcome is ArbiterOutcome.OK else None
-        result = await _request_one(arbiter, replace(request, write=write, expected=expected))
+        result = await _request_one(arbiter, replace(request, write=write, expected=expected), log)
         if result.outcome in {ArbiterOutcome.UNANSWERED, ArbiterOutcome.REFUSED}:
             return result
         if result.outcome is ArbiterOutcome.CONFLICT:
             conflict = result
         records.append((result.record, result.version))
+    log.record(aws_access.ARBITER, None)
     return _ArbiterResult(conflict.outcome, *merge_records(records, me), conflict.reason)
 
 
-async def _request_one(arbiter: Arbiter, request: AskArbiter) -> _ArbiterResult:
+async def _request_one(arbiter: Arbiter, request: AskArbiter, log: AccessLog) -> _ArbiterResult:
     """Perform a read or a compare-and-swap write at one arbiter, and convert its errors into outcomes."""
     try:
         if request.write is None:
@@ -277,8 +285,10 @@ async def _request_one(arbiter: Arbiter, request: AskArbiter) -> _ArbiterResult:
         current = None if conflict.record is None else _core_record(conflict.record)
         return _ArbiterResult(ArbiterOutcome.CONFLICT, current, conflict.version, str(conflict))
     except ArbiterUnavailableError as error:
+        log.record(aws_access.ARBITER, error.__cause__)
         return _ArbiterResult(ArbiterOutcome.UNANSWERED, reason=str(error))
     except ArbiterRefusedError as error:
+        log.record(aws_access.ARBITER, error.__cause__)
         return _ArbiterResult(ArbiterOutcome.REFUSED, reason=str(error))
 
 

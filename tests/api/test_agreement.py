@@ -181,8 +181,14 @@ def disagreements(site: Site, agent: AgentProcess, expected: Situation, pages: i
     metrics = re.findall(r'service_health_state{.*state="(\w+)".*} 1', kage(agent, "metrics")[1])
     assert console.health is not None
     answers = {
-        "status": (re.findall(r"(?m)^(?:app is|Health:) ([^;\n]+)", status), [headline, health]),
-        "check": ([*re.findall(r"app is ([^;\n]+)", check), EXIT_CODES[code]], [headline, health]),
+        "status": (
+            re.findall(r"(?m)^(?:app |Health:) (.+?)(?:  switchback.*)?$", status),
+            [health, headline],
+        ),
+        "check": (
+            [*re.findall(r"app is ([^;\n]+?)\.?(?:;|\n)", check)[-1:], EXIT_CODES[code]],
+            [headline, health],
+        ),
         "metrics": (metrics, [health]),
         "report": (["".join(open_spans), report["health"]["state"]], [expected.downtime, health]),
         "console": ([verdict_headline(console.hierarchies[0]), console.health.state], [headline, health]),

@@ -48,7 +48,7 @@ REPORT_TYPES = (
 PUBLIC = """
 failed ranking readiness takeover_ranking
 about action address addresses after all asked at avoid awaited backends before candidate cause
-check code subject frame section
+check code subject frame section port
 closing_rules cluster comm command compared_with config_digest confined confirms depends_on drain event
 failed file
 filesystem hierarchies hierarchy holds id in_sync instance keys kind kit lack lacks_quorum least local lost

@@ -74,7 +74,7 @@ def test_sole_survivor_serves_across_a_reboot_and_grows_without_an_outage() -> N
         await lose(cluster, "ac")
         assert "kage quorum force --nodes-are-off a,c" in advised_commands(cluster, "b")
         printed = " ".join((await cluster["b"].kage("status")).stdout.split())
-        assert printed.rindex("Check a.") < printed.rindex("Check c.") < printed.index("If the unreachable")
+        assert printed.index("Check a and c.") < printed.index("If the unreachable")
         for command in (("node", "remove", "c"), ("in-service", "app", "--timeout", "2s")):
             refused = await cluster["b"].kage(*command)
             assert "kage quorum force --nodes-are-off a,c" in refused.stdout + refused.stderr, command

@@ -160,7 +160,7 @@ def test_condition_of_a_worker_reaches_every_voter_in_the_readers_language(
         await on(worker, worker.agent.conditions.set, Kind.STORE_FAILED, "disk", text)
         await asyncio.sleep(10)
         monkeypatch.setenv("KAGE_LANG", "ja")
-        assert f"warning: {texts('ja').render(text)}" in (await worker.kage("status")).stdout
+        assert texts("ja").render(text) in (await worker.kage("status")).stdout.splitlines()[0]
         for name in "abe":
             await expect(cluster[name], texts("ja").render(text))
         await on(worker, worker.agent.conditions.clear, Kind.STORE_FAILED, "disk")

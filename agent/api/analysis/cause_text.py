@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import re
+
 from agent.api.analysis.verdict import translated_values
 from agent.api.reports import CauseEntry, Statement
 from agent.i18n import texts
+
+_FINAL_COMMAND = re.compile(r"\b(kage|systemctl)( [\w./=-]+)+$")
 
 
 def statement_text(statement: Statement, language: str = "en") -> str:
@@ -32,4 +36,7 @@ def cause_clause(entry: CauseEntry, language: str = "en") -> str:
 def cause_sentence(entry: CauseEntry, language: str = "en") -> str:
     """Return the one sentence that says what is wrong and why."""
     catalogue = texts(language)
-    return catalogue.fill(catalogue.page["sentence"], {"text": cause_clause(entry, language)})
+    text = cause_clause(entry, language)
+    if _FINAL_COMMAND.search(text):  # The operator would copy a full stop with the command.
+        return text
+    return catalogue.fill(catalogue.page["sentence"], {"text": text})

@@ -69,7 +69,11 @@ def add_health(status: StatusReport, evidence: Evidence) -> StatusReport:
 def compute_health(status: StatusReport, evidence: Evidence) -> HealthReport:
     """Return the health of the cluster and of each service. The hierarchies must already have verdicts."""
     health = _assess(status, evidence)
-    return replace(health, causes=find_causes(status, health, evidence))
+    if health.state == HEALTHY:
+        return health
+    # The entries refer to the verdicts as they are displayed.
+    hierarchies = [with_problem_headline(status, view, health.problems) for view in status.hierarchies]
+    return replace(health, causes=find_causes(replace(status, hierarchies=hierarchies), health, evidence))
 
 
 def _assess(status: StatusReport, evidence: Evidence) -> HealthReport:

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import asdict, replace
 
+from agent.api.analysis.cause_text import cause_sentence
 from agent.api.analysis.event_filter import HistoryQuery
 from agent.api.analysis.health import (
     DEGRADED,
@@ -21,7 +22,7 @@ from agent.api.analysis.health import (
     with_health,
 )
 from agent.api.analysis.lookup import require_hierarchy
-from agent.api.analysis.verdict import verdict_sentence
+from agent.api.analysis.verdict import advice_text, verdict_sentence
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError, NotOffered
 from agent.api.reports import EventView, HierarchyView, StatusReport, TimelineReport, WholeStatus
@@ -65,6 +66,7 @@ def show_status(options: Namespace) -> int:
         _without_self_reference(report, options.name),
         terminal=screen.terminal,
         mirrors=_fetch_mirrors_if_stale(client, report),
+        details=options.name is not None,
     )
     screen.show(
         [*page, *_fetch_details_page(client, screen, report.hierarchies[0])] if options.name else page
@@ -81,11 +83,15 @@ def _without_self_reference(report: StatusReport, name: str | None) -> StatusRep
         replace(problem, command="") if problem.command == command else problem
         for problem in report.health.problems
     ]
-    return replace(report, health=replace(report.health, problems=problems))
+    causes = [
+        replace(entry, advice=None) if entry.advice and entry.advice.command == command else entry
+        for entry in report.health.causes
+    ]
+    return replace(report, health=replace(report.health, problems=problems, causes=causes))
 
 
 def _check(client: AgentClient, name: str | None, *, json: bool) -> int:
-    """Print the health state as a Nagios plugin does, with the worst finding first, and return its code."""
+    """Print the health state as a Nagios plugin does, with the worst fault first, and return its code."""
     try:
         report = _fetch_full_status(client, name)
     except ApiError as error:
@@ -104,7 +110,12 @@ def _check(client: AgentClient, name: str | None, *, json: bool) -> int:
     findings += [
         (health.services[view.name], verdict_sentence(view, language())) for view in report.hierarchies
     ]
-    lines = [text for _, text in sorted(findings, key=lambda finding: -STATES.index(finding[0]))]
+    lines = list[str]()
+    for entry in health.causes:
+        lines.append(cause_sentence(entry, language()))
+        lines += [advice_text(entry.advice, report.node, language())] if entry.advice else []
+    symptoms = (text for _, text in sorted(findings, key=lambda finding: -STATES.index(finding[0])))
+    lines += [text for text in symptoms if text not in lines and f"{text}." not in lines]
     first, *others = lines or [state_name(health.state)]
     for line in (f"{label}: {first}", *others):
         print_line(sanitize(line).replace("|", "/"))  # Nagios reads the text after a bar as performance data.
@@ -226,7 +237,7 @@ def _status_pages(client: AgentClient, name: str | None) -> Iterator[Page]:
                 evidence, due_at = fetch_evidence(client, report), time.monotonic() + EVIDENCE_INTERVAL_S
             mirrors = _fetch_mirrors_if_stale(client, report)
             report = _without_self_reference(_with_health_of(report, evidence, name), name)
-            yield status_page(report, terminal=True, mirrors=mirrors)
+            yield status_page(report, terminal=True, mirrors=mirrors, details=name is not None, shorten=False)
         except ApiError as exc:
             yield [Row((Cell(exc.text, "bold red"),)), Row((Cell(f"hint: {exc.hint}"),))]
 

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Sequence
+from enum import IntEnum, auto
+
+from msgspec.structs import replace
 
 from agent.api.analysis.goals import ACTION_LABELS, describe_failure, is_making_progress
 from agent.api.analysis.health import further_advice
@@ -15,6 +18,7 @@ from agent.api.analysis.verdict import (
     verdict_sentence,
 )
 from agent.api.reports import (
+    HealthReport,
     HierarchyView,
     NodeView,
     PathView,
@@ -23,9 +27,10 @@ from agent.api.reports import (
     StatusReport,
 )
 from agent.api.reports.mirrors import MirrorReport
+from agent.cli.ui.causes import cause_rows, list_last_resorts, without_explained
 from agent.cli.ui.health import health_rows, state_style
 from agent.cli.ui.language import language
-from agent.cli.ui.screen import Cell, Grid, Page, Row
+from agent.cli.ui.screen import Cell, Grid, Page, Row, render_plain
 from agent.cli.ui.space import space_table, space_warnings
 from agent.cli.ui.units import format_resync_progress
 from agent.i18n import texts
@@ -40,6 +45,22 @@ UNKNOWN_STYLE = "magenta"
 # Problems that the summary omits, because they have their own place on the page.
 SHOWN_ELSEWHERE = {"warning", "rejected", "node-absent", "no-arbiter", "standby-failed"}
 ICONS = {"up": ("●", "green"), "warning": ("▲", "yellow"), "dead": ("✖", "red"), "down": ("✖", "red")}
+MAX_WORDS = 200  # The length of a status with one fault.
+WORDS_PER_FURTHER_FAULT = 60
+MAX_CONSEQUENCES = 3  # for each entry, if the status is too long even without its tables
+
+
+class _Omitted(IntEnum):
+    """The parts that a status with a fault leaves out, in this order, until it is short enough."""
+
+    NOTHING = auto()
+    UNAFFECTED_TREES = auto()
+    SPACE_TABLE = auto()
+    FURTHER_TREES = auto()
+    NODE_TABLE = auto()
+    LAST_TREE = auto()
+    FURTHER_CONSEQUENCES = auto()
+    REMARKS = auto()
 
 
 def status_page(
@@ -47,8 +68,68 @@ def status_page(
     *,
     terminal: bool,
     mirrors: Sequence[MirrorReport] = (),
+    details: bool = False,
+    shorten: bool = True,
 ) -> Page:
-    """Render the output of `kage status`."""
+    """Render the output of `kage status`, which begins with the cause of each fault.
+
+    With `details`, the symptoms follow in full. Otherwise, each is stated once, and `shorten` omits tables
+    from a long page.
+    """
+    health = report.health
+    if health is None or not health.causes:
+        return _full_page(report, terminal=terminal, mirrors=mirrors)
+    if details:
+        causes = [row for entry in health.causes for row in cause_rows(entry, report.node, 0)]
+        return [*causes, *_full_page(report, terminal=terminal, mirrors=mirrors)]
+    max_words = MAX_WORDS + WORDS_PER_FURTHER_FAULT * (len(health.causes) - 1)
+    for omitted in _Omitted:
+        page = _fault_page(report, health, omitted, terminal=terminal, mirrors=mirrors)
+        if not shorten or len(render_plain(page).split()) <= max_words:
+            break
+    return page
+
+
+def _fault_page(
+    report: StatusReport,
+    health: HealthReport,
+    omitted: _Omitted,
+    *,
+    terminal: bool,
+    mirrors: Sequence[MirrorReport],
+) -> Page:
+    is_terse = omitted >= _Omitted.FURTHER_CONSEQUENCES
+    limit = MAX_CONSEQUENCES if is_terse else None
+    last_resorts = list_last_resorts(report, health.causes)
+    report = without_explained(report, health.causes)
+    names = [name for entry in health.causes for name in entry.services]
+    page: list[Grid | Row] = [row for entry in health.causes for row in cause_rows(entry, report.node, limit)]
+    for view in report.hierarchies:
+        assert view.verdict is not None
+        if view.name not in names or (view.verdict.headline or view.verdict).id == "in-service":
+            brief = replace(view, verdict=replace(view.verdict, why=[]))
+            page.append(_verdict(report, brief if omitted >= _Omitted.REMARKS else view))
+    page += [*health_rows(replace(health, problems=[])), Row()]
+    page += [_header(report), *space_warnings(report), *_warnings(report)]
+    if omitted < _Omitted.NODE_TABLE:
+        page += [Row(), _comm_table(report, terminal=terminal)]
+    if omitted < _Omitted.SPACE_TABLE:
+        page += space_table(report)
+    trees = report.hierarchies
+    if omitted >= _Omitted.UNAFFECTED_TREES:
+        trees = [view for view in trees if view.name in names]
+    if omitted >= _Omitted.FURTHER_TREES:
+        trees = [view for view in trees if view.name == names[0] and omitted < _Omitted.LAST_TREE]
+    for view in trees:
+        page += _hierarchy_rows(report, view, terminal=terminal, mirrors=mirrors)
+    if steps := [advice_text(advice, report.node, language()) for advice in last_resorts]:
+        page += [Row(), *(Row((Cell(step, "yellow"),)) for step in steps[: 1 if is_terse else None])]
+    if omitted is not _Omitted.NOTHING and report.hierarchies:
+        page += [Row(), Row((Cell(texts(language()).page["status-folded"], "dim"),))]
+    return [*page, *_closing_rows(report)]
+
+
+def _full_page(report: StatusReport, *, terminal: bool, mirrors: Sequence[MirrorReport]) -> Page:
     page: list[Grid | Row] = [*_rejection_rows(report)]
     summary = [_verdict(report, hierarchy) for hierarchy in report.hierarchies]
     summary += health_rows(report.health, omit=SHOWN_ELSEWHERE) if report.health is not None else []
@@ -57,16 +138,29 @@ def status_page(
     page += [_header(report), *space_warnings(report), *_warnings(report)]
     page += [Row(), _comm_table(report, terminal=terminal), *space_table(report)]
     for hierarchy in report.hierarchies:
-        page += [Row(), _headline(report, hierarchy), _tree(hierarchy, terminal=terminal)]
-        page += [Row((cell,), indent=2) for cell in resource_remarks(hierarchy, mirrors)]
-        page += [
-            Row((Cell(step, "yellow"),), indent=2)
-            for step in recommended_steps(hierarchy, report.node, language())
-        ]
-    if not report.hierarchies:
-        page += [Row(), Row((Cell("No hierarchies are configured.", "dim"),))]
+        page += _hierarchy_rows(report, hierarchy, terminal=terminal, mirrors=mirrors)
     if steps := [advice_text(advice, report.node, language()) for advice in further_advice(report)]:
         page += [Row(), *(Row((Cell(step, "yellow"),)) for step in steps)]
+    return [*page, *_closing_rows(report)]
+
+
+def _hierarchy_rows(
+    report: StatusReport, hierarchy: HierarchyView, *, terminal: bool, mirrors: Sequence[MirrorReport]
+) -> list[Grid | Row]:
+    steps = recommended_steps(hierarchy, report.node, language())
+    return [
+        Row(),
+        _headline(report, hierarchy),
+        _tree(hierarchy, terminal=terminal),
+        *(Row((cell,), indent=2) for cell in resource_remarks(hierarchy, mirrors)),
+        *(Row((Cell(step, "yellow"),), indent=2) for step in steps),
+    ]
+
+
+def _closing_rows(report: StatusReport) -> list[Row]:
+    page = list[Row]()
+    if not report.hierarchies:
+        page += [Row(), Row((Cell("No hierarchies are configured.", "dim"),))]
     if report.workers:
         overview = f"Pools: {', '.join(report.pools) or 'none'}; workers: {', '.join(report.workers)}"
         page += [Row(), Row((Cell(f"{overview} (see `kage pools`)", "dim"),))]

@@ -17,6 +17,7 @@ from agent.core.enums import Reason
 from agent.core.phrases import message
 from agent.core.policy.takeover import REPORTED_BLOCKERS
 from agent.i18n import LANGUAGES, texts
+from tests.api.analysis.test_causes import list_all_entries
 from tests.api.analysis.test_health import CASES as HEALTH_CASES
 from tests.api.example_reports import status
 from tests.api.verdict_cases import CASES, waiting_status, with_standby
@@ -67,6 +68,7 @@ def test_every_verdict_message_is_used_and_gets_its_placeholders() -> None:
         said["headline"] += [
             view.verdict.headline or view.verdict for view in report.hierarchies if view.verdict
         ]
+    said["advice"] += [entry.advice for entry in list_all_entries() if entry.advice]
     for language in LANGUAGES:
         for part, sayings in said.items():
             known: dict[str, str] = getattr(texts(language), part)

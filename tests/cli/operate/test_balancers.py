@@ -282,11 +282,11 @@ def test_status_reports_pool_problems_lost_workers_and_pending_approvals(
     assert kage("status") == 0
     told = capsys.readouterr().out
     assert [line for line in told.splitlines() if line not in calm.splitlines()] == [
-        "shop is below its minimum size: 1 of 2 required instances are up.",
-        "shop: the rolling change halted: it failed on app-01",
-        "Worker app-02 is unreachable.",
-        f"{question} Run: kage accept 4711, or kage deny 4711",
-        english("advice.start-worker", node="app-02") + " app-02$ systemctl status kagemusha",
+        "Degraded: the worker app-02 is unreachable.",
+        f"  {english('advice.start-worker', node='app-02')} app-02$ systemctl status kagemusha",
+        "  - shop is below its minimum size: 1 of 2 required instances are up",
+        "Degraded: shop: the rolling change halted: it failed on app-01.",
+        f"Degraded: {question} Run: kage accept 4711, or kage deny 4711",
     ]
     assert kage("status", "--json") == 0
     report = msgspec.json.decode(capsys.readouterr().out, type=WholeStatus)
@@ -300,11 +300,15 @@ def test_status_reports_down_backends_and_unavailable_pool(
         members = [{"name": FIRST, "state": first}, {"name": SECOND, "state": second}]
         agent.details["db-01"] = kit_details(pool="shop", members=members)
         assert kage("status") == 0
-        return [line for line in capsys.readouterr().out.splitlines() if line.startswith("shop")]
+        return [
+            line for line in capsys.readouterr().out.splitlines() if line.startswith(("Degraded", "Down"))
+        ]
 
     assert said("up", "drained") == []
-    assert said("up", "down") == [f"shop: backend {SECOND} is down. See `kage pools`."]
-    assert said("draining", "down") == ["shop is down: 0 of 2 backends are healthy. See `kage pools`."]
+    assert said("up", "down") == [f"Degraded: shop: backend {SECOND} is down."]
+    assert said("draining", "down") == [
+        "Down: groupware cannot serve clients, because the pool shop has no healthy backend."
+    ]
 
 
 def test_status_on_worker_omits_standby_for_pool_instance(
@@ -312,10 +316,8 @@ def test_status_on_worker_omits_standby_for_pool_instance(
 ) -> None:
     agent.statuses = [structs.replace(status(), pools=["groupware"])]
     assert kage("status") == 0
-    assert (
-        capsys.readouterr().out.splitlines()[0]
-        == f"groupware is {english('headline.in-service', node='db-01')}"
-    )
+    lines = capsys.readouterr().out.splitlines()
+    assert f"groupware is {english('headline.in-service', node='db-01')}" in lines
 
 
 def test_worker_rejects_in_service_for_pool_instance(

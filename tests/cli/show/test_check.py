@@ -23,7 +23,7 @@ from tests.cli.golden_text import render_page
     [
         (("up", "up"), "healthy", 0, "OK: groupware is in service on db-01"),
         (("up", "down"), "degraded", 1, "WARNING: shop: backend b1 is down."),
-        (("down", "down"), "down", 2, "CRITICAL: shop is down: 0 of 2 backends are healthy."),
+        (("down", "down"), "down", 2, "CRITICAL: groupware cannot serve clients, because the pool shop has"),
         ((), "unknown", 3, "UNKNOWN: The state of the backends is unknown"),
     ],
 )
@@ -75,6 +75,6 @@ def test_status_of_hierarchy_does_not_refer_to_itself(
 ) -> None:
     agent.statuses = [status(hierarchy(tree=resources("ISP", "ISU")))]
     assert kage("status") == 0
-    assert "which is not the owner. See `kage status groupware`." in capsys.readouterr().out
+    assert "which is not the owner.\n  For details, run: kage status groupware\n" in capsys.readouterr().out
     assert kage("status", "groupware") == 0
-    assert "which is not the owner.\n" in capsys.readouterr().out
+    assert "kage status groupware" not in capsys.readouterr().out

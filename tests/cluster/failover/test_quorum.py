@@ -51,7 +51,7 @@ def test_partition_with_reachable_arbiter_keeps_service_on_owner(cluster: Cluste
     assert len(cluster.arbiter_writes()) > written, "which is why db-01 may go on"
     owner, other = (cluster.kage_text(node, "status") for node in NODES)
     assert f"{HIERARCHY}  {english('headline.in-service', node='db-01')}" in owner
-    assert f"{english('why.no-standby')}; {english('why.lost', node='db-02')}" in owner
+    assert f"without a standby, because {english('finding.nodes-lost', nodes='db-02')}" in owner
     assert f"{HIERARCHY}  {english('headline.silent', node='db-01')}" in other
     assert "dead, lost" in other
 
