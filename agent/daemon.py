@@ -220,7 +220,9 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
         health=health,
         tasks=Approvals(context, announcements.pending_tasks, pools.pending_tasks, health.pending_tasks),
         conditions=ClusterConditions(
-            context, pools.worker_conditions if isinstance(pools, Coordinator) else list
+            context,
+            pools.worker_conditions if isinstance(pools, Coordinator) else list,
+            (external.access_log, agent.aws.access_log),
         ),
         backups=BackupSchedule(context, agent.run_program),
         explainer=Explainer(context),
