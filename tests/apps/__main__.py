@@ -18,6 +18,9 @@ from tests.apps.catalogue import APPLICATIONS
 from tests.apps.damages import Damage
 from tests.apps.month.changes import CHANGES, SUBJECTS
 from tests.apps.month.cluster import Plan, run_month
+from tests.apps.on_call.faults import FAULTS
+from tests.apps.on_call.harmless import HARMLESS_EVENTS
+from tests.apps.on_call.runner import run_catalogues
 from tests.apps.report import Report
 from tests.apps.site import STEP_ERRORS, Site
 from tests.apps.trial import Trial
@@ -53,6 +56,16 @@ def parse_arguments() -> argparse.Namespace:
     mode.add_argument("--smoke", action="store_true", help="run the applications, damages and story of CI")
     mode.add_argument("--twin", action="store_true", help=f"compare {', '.join(WORKLOADS)} with a plain host")
     mode.add_argument("--month", action="store_true", help=f"change the owner of {', '.join(SUBJECTS)}")
+    mode.add_argument("--on-call", action="store_true", help="check that the product names a fault's cause")
+    parser.add_argument(
+        "--fault",
+        action="append",
+        choices=[*FAULTS, *HARMLESS_EVENTS],
+        metavar="NAME",
+        help=f"with --on-call, may be repeated (default: all of {', '.join([*FAULTS, *HARMLESS_EVENTS])})",
+    )
+    parser.add_argument("--screenshots", action="store_true", help="with --on-call, save the console's pages")
+    parser.add_argument("--jobs", type=int, help="with --on-call, the clusters that run at once (default: 8)")
     parser.add_argument("--change", action="append", choices=CHANGES, help="may be repeated (default: all)")
     parser.add_argument(
         "--no-follow", action="store_true", help="with --month, let no setting follow by itself"
@@ -65,6 +78,10 @@ def parse_arguments() -> argparse.Namespace:
         parser.error("--event needs --twin")
     if (options.change or options.no_follow) and not options.month:
         parser.error("--change and --no-follow need --month")
+    if (options.fault or options.screenshots or options.jobs) and not options.on_call:
+        parser.error("--fault, --screenshots and --jobs need --on-call")
+    if options.on_call and (options.applications or options.seed):
+        parser.error("--on-call takes no application or seed: use --fault")
     if options.damage and options.month:
         parser.error("--month applies only seeded damages: use --damages")
     if options.damages is None:
@@ -175,6 +192,17 @@ def run_second_month(seed: int, product: Path, options: argparse.Namespace) -> b
     return is_complete and all(report.passed for report in reports.values())
 
 
+def run_on_call(product: Path, options: argparse.Namespace) -> bool:
+    """Cause the selected faults and harmless events, print the tables, and return whether all passed."""
+    return run_catalogues(
+        options.fault or [*FAULTS, *HARMLESS_EVENTS],
+        product,
+        PROJECT / "build/apps" / f"{options.release or 'tree'}-on-call",
+        jobs=options.jobs or 8,
+        has_screenshots=options.screenshots,
+    )
+
+
 def name_part(options: argparse.Namespace) -> str:
     """Return a name for the selected part of the month, so that its logs replace those of no other part."""
     applications = [] if options.applications == list(SUBJECTS) else options.applications
@@ -208,7 +236,7 @@ def print_table(
 
 def main() -> int:
     options = parse_arguments()
-    programs = map(capabilities.program, ("apt-get", "mkfs.ext4", "ps"))
+    programs = map(capabilities.program, ("apt-get", "mkfs.ext4", "ps", *["chromium"] * options.on_call))
     if reason := capabilities.missing(capabilities.SYSTEMD, capabilities.LOOP_DEVICES, *programs):
         sys.exit(f"this test {reason}")
     try:
@@ -218,6 +246,8 @@ def main() -> int:
     for package in ("agent", "recovery_kits"):  # Otherwise, each host would compile them for itself.
         compileall.compile_dir(product / package, quiet=1)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    if options.on_call:
+        return 0 if run_on_call(product, options) else 1
     run = run_story if options.twin else run_second_month if options.month else run_damages
     passed = True
     for seed in options.seed or [1]:

@@ -127,9 +127,8 @@ class Site:
         for directory in ("shared/mirror", "shared/unused", "images"):
             (self._folder / directory).mkdir(parents=True)
         self._vpc.run("mount", "-t", "tmpfs", "tmpfs", str(self._folder / "images"))
-        for number, (node, address) in enumerate(self._addresses.items(), start=1):
-            device = Device("eth0", IPv4Interface(f"{address}/24"), f"02:00:00:00:00:{number:02x}")
-            self._network.add(node, (device,))
+        for node, devices in self._prepare_vpc().items():
+            self._network.add(node, devices)
             self._vpc.run("mkfs.ext4", "-q", "-m", "0", str(self._folder / "images" / node), "8G")
             machine = Machine(node, self._vpc.logs, parent=self._vpc, disk=self._folder / "shared")
             self.boxes[node] = SystemdContainer(machine, self.layers.get(node, self.layers[OWNER]), ROOT_DISK)
@@ -138,6 +137,13 @@ class Site:
             self._set_up(OWNER)  # The other hosts copy the keys that this one generates.
             list(pool.map(self._set_up, self.boxes.keys() - {OWNER}))
 
+    def _prepare_vpc(self) -> dict[str, tuple[Device, ...]]:
+        """Prepare what the hosts need before they boot, and return each host's network devices."""
+        return {
+            node: (Device("eth0", IPv4Interface(f"{address}/24"), f"02:00:00:00:00:{number:02x}"),)
+            for number, (node, address) in enumerate(self._addresses.items(), start=1)
+        }
+
     def _set_up(self, node: str) -> None:
         if node not in self.layers:
             self._write_files(node, {"/etc/hostname": node})
@@ -145,7 +151,8 @@ class Site:
         if node != WITNESS:
             self._write_files(node, self.application.files)
             self.require(node, self.application.setup or "true")
-            self.require(node, f"systemctl enable {self.units}")
+            if self.units:
+                self.require(node, f"systemctl enable {self.units}")
 
     @property
     def units(self) -> str:
@@ -157,15 +164,9 @@ class Site:
         stop = threading.Event()
         self._cleanup.enter_context(ThreadPoolExecutor()).submit(self._follow_addresses, virtual_ips, stop)
         self._cleanup.callback(stop.set)
-        environment = f"PYTHONPATH={self._product}"
-        files = {
-            "/usr/bin/kage": f'#!/bin/sh\n{environment} exec {Path(sys.executable).with_name("kage")} "$@"',
-            "/etc/kagemusha/cluster.toml": _CONFIG,
-            "/etc/kagemusha/cluster.key": self._key,
-        }
-        for unit in (self._product / "systemd").glob("kagemusha*"):
-            files[f"/usr/lib/systemd/system/{unit.name}"] = unit.read_text()
+        files = {"/etc/kagemusha/cluster.toml": _CONFIG, "/etc/kagemusha/cluster.key": self._key}
         for node in ADDRESSES:
+            self._install_product(node)
             self._write_files(node, files)
         script = f"chmod 400 /etc/kagemusha/cluster.key; {shlex.join(PROGRAM)} /etc/kagemusha/cluster.toml\n"
         script += "systemctl enable --now kagemusha"
@@ -173,6 +174,13 @@ class Site:
             list(pool.map(lambda node: self.require(node, script), ADDRESSES))
         if not eventually(lambda: self.run(OWNER, "kage nodes --json").output.count('"alive"') > 1, 180, 3):
             raise StepError("the agents have not formed a cluster")
+
+    def _install_product(self, node: str) -> None:
+        program = f"PYTHONPATH={self._product} exec {Path(sys.executable).with_name('kage')}"
+        files = {"/usr/bin/kage": f'#!/bin/sh\n{program} "$@"'}
+        for unit in (self._product / "systemd").glob("kagemusha*"):
+            files[f"/usr/lib/systemd/system/{unit.name}"] = unit.read_text()
+        self._write_files(node, files)
 
     @property
     def can_follow(self) -> bool:

@@ -1,4 +1,4 @@
-"""Limits a container's processor time and disk writes, so that pressure inside it spares the host."""
+"""Limits a container's processor time, disk writes or memory, so that pressure inside it spares the host."""
 
 from __future__ import annotations
 
@@ -33,6 +33,22 @@ def throttled(box: SystemdContainer, root_disk: Path) -> Iterator[None]:
             cleanup.enter_context(
                 _limited_v1(box, "blkio.throttle.write_iops_device", f"{device} {WRITES_PER_S}")
             )
+        yield
+
+
+@contextmanager
+def short_of_memory(box: SystemdContainer, available_bytes: int) -> Iterator[None]:
+    """Let the kernel kill a container's largest process if the container allocates more than this amount."""
+    with ExitStack() as cleanup:
+        if (_CONTROLLERS / "cgroup.controllers").exists():
+            (_CONTROLLERS / "cgroup.subtree_control").write_text("+memory")
+            group = box.path("/sys/fs/cgroup")
+            limit = int((group / "memory.current").read_text()) + available_bytes
+            for name, value in (("memory.max", limit), ("memory.swap.max", 0)):
+                (group / name).write_text(str(value))
+                cleanup.callback((group / name).write_text, "max")
+        else:  # The memory that a process already has stays charged to its former group.
+            cleanup.enter_context(_limited_v1(box, "memory.limit_in_bytes", str(available_bytes)))
         yield
 
 
