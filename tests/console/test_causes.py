@@ -11,6 +11,7 @@ from agent.api.analysis import health
 from agent.api.reports import Advice, CauseEntry, Explained, ResourceOnNode, Statement, StatusReport
 from agent.api.reports.status import ClientPathView
 from tests.api.example_reports import hierarchy, resources, status
+from tests.api.verdict_cases import CASES
 from tests.console.browser_pages import THEMES_AND_LANGUAGES, ConsolePage, page_problems
 from tests.console.conftest import Node
 from tests.console.test_overview import history
@@ -118,7 +119,7 @@ def test_second_fault_has_its_own_entry_and_advice(node: Node, browser: Any, mon
 
 
 def test_fault_of_the_cluster_heads_a_hierarchy_that_serves(node: Node, browser: Any, monkeypatch) -> None:
-    report(node, monkeypatch, status(), NODE_LOST)
+    report(node, monkeypatch, CASES["the other node is lost"].report, NODE_LOST)
     window = ConsolePage(browser, node, locale="en-GB")
     assert window.page.text_content("#headline") == "db-03 is lost"
     assert "groupware is in service on db-01." in window.page.inner_text(".why")

@@ -38,10 +38,10 @@ def test_lost_majority_lists_force_last_and_service_among_faults(node: Node, bro
     show(node, scenes.build_scene(5, majority_lost))
     window = ConsolePage(browser, node, locale="en-GB")
     page = window.page
-    *safe, last = (text.strip() for text in page.locator("#remedy, .todo ol li").all_text_contents())
+    assert "db-05" in page.inner_text("#remedy")
     assert "kage quorum force" not in page.inner_text("main")
-    assert "kage quorum force" in last
-    assert english("advice.start-node", node="db-05") in safe
+    page.get_by_text(english("page.other-steps")).click()
+    assert "kage quorum force" in page.locator(".todo details li").last.inner_text()
     assert {text.strip() for text in page.locator(".map .link").all_inner_texts()} == {"unknown"}
     window.go_to("nodes")
     paths = page.get_by_role("region", name=english("page.paths")).locator("tbody td:nth-child(3)")

@@ -129,9 +129,9 @@ def test_local_recovery_is_shown_as_outage(node: Node, browser: Any) -> None:
     window = ConsolePage(browser, node, locale="en-GB")
     page = window.page
     page.locator(".ran").get_by_text(re.compile(r"^1 h \d+ min of downtime")).wait_for()
-    page.locator("#headline").get_by_text("groupware is being recovered on db-01: batch failed").wait_for()
+    page.locator(".why").get_by_text("groupware is being recovered on db-01: batch failed").wait_for()
     page.locator(".verdict dl").get_by_text(english("page.fact-down")).wait_for()
-    page.locator(".verdict dl").get_by_text("batch on db-01: batch is not running").wait_for()
+    page.locator("#headline").get_by_text("batch is not running").wait_for()
     page.close()
     assert window.errors == []
 
@@ -143,7 +143,10 @@ def test_recovery_of_optional_resource_is_no_outage(node: Node, browser: Any) ->
     )
     window = ConsolePage(browser, node, locale="en-GB")
     window.wait_for(english("page.unbroken"))
-    assert "but degraded: batch failed" in window.page.locator("#headline").text_content()
+    assert (
+        english("finding.impaired", name="groupware", label="batch")
+        in window.page.locator("#headline").text_content()
+    )
     window.page.close()
 
 
@@ -200,8 +203,9 @@ def test_outage_shows_start_and_errors_under_their_nodes_with_one_retry_button(
     window.wait_for(english("page.fact-down"))
     facts = page.inner_text(".verdict dl")
     assert "(1 h " in facts
-    assert "cyde_5_0 on db-01: restore: disk full" in facts
-    assert page.locator(".map .err td").all_inner_texts() == ["", *errors.values()]
+    assert errors["db-01"] in page.text_content("#headline")
+    assert page.inner_text("main").count(errors["db-01"]) == 1
+    assert page.locator(".map .err p").all_text_contents() == [*errors.values()]
     assert "standby" not in page.locator(".map tbody").first.inner_text()
     assert page.get_by_role("button", name="Retry cyde_5_0 now").count() == 1
     assert page.get_by_role("button", name="kage recover cyde_5_0").count() == 1

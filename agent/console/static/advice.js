@@ -1,6 +1,6 @@
 // The active alarms and the recommended actions. The agent computes both, and `kage status` prints the same.
 import { html } from "./vendor/htm-preact-3.1.1.js";
-import { causes, leadingCause } from "./causes.js";
+import { causes, isExplained, leadingCause } from "./causes.js";
 import { Command, noBreak } from "./dialog.js";
 import { alarms, detailsCommand, problems } from "./health.js";
 import { TONE_SHAPES, shape } from "./shapes.js";
@@ -11,14 +11,14 @@ import { moment, t, verdictText } from "./words.js";
 const LAST_RESORTS = new Set(["force-quorum", "owner-off"]); // These steps cause a split-brain if a node is still running.
 const BACKEND_ADVICE = new Set(["start-backends", "repair-backends"]);
 
-/** Return the buttons that carry out `advice`, as [label, API path, request body]. */
+/** Return the buttons that carry out `advice` for `hierarchy`, as [label, API path, request body]. Advice for another hierarchy has none. */
 function adviceActions(hierarchy, advice) {
-  const path = `/v1/hierarchies/${encodeURIComponent(hierarchy?.name)}`;
-  switch (advice.id) {
+  const failed = hierarchy.resources.find(({ tag }) => advice.command === `kage recover ${tag}`); // Each kind of cause has its own advice to retry.
+  if (failed && advice.id !== "stop-it") return [[t("again", { tag: failed.tag }), `/v1/resources/${encodeURIComponent(failed.tag)}/recover`, {}]];
+  const path = `/v1/hierarchies/${encodeURIComponent(hierarchy.name)}`;
+  switch (hierarchy.verdict.advice.find(({ id, command }) => id === advice.id && command === advice.command)?.id) {
     case "answer": return [[t("yes"), `${path}/confirm`, { take: true }], [t("no"), `${path}/confirm`, { take: false }]];
     case "take": return [[t("yes"), `${path}/confirm`, { take: true }]];
-    case "shared-cause":
-    case "recover": return [[t("again", { tag: advice.values.tags[0] }), `/v1/resources/${encodeURIComponent(advice.values.tags[0])}/recover`, {}]];
     case "start": return [[t("start"), `${path}/in-service`, { node: null, term: hierarchy.term }]];
     default: return [];
   }
@@ -38,16 +38,15 @@ function steps(recommendations) {
   return [...byKey.values()].sort((a, b) => LAST_RESORTS.has(a.advice.id) - LAST_RESORTS.has(b.advice.id));
 }
 
-/** Return the advice on the symptoms, which is that of the problems and of the verdict of `hierarchy`, most urgent first. */
+/** Return the advice on the symptoms, which is that of the unexplained problems and of the verdict of `hierarchy`, most urgent first. */
 function symptomAdvice(status, hierarchy) {
-  const ofProblems = (isDown) => problems(status).filter(({ state, advice }) => advice && (state === "down") === isDown).map(({ advice }) => advice);
+  const ofProblems = (isDown) => problems(status).filter(({ state, advice }, index) => advice && (state === "down") === isDown && !isExplained(status, "problems", index)).map(({ advice }) => advice);
   return [...ofProblems(true), ...(hierarchy?.verdict.advice ?? []), ...ofProblems(false)];
 }
 
-/** Return the buttons that carry out `advice`, as [label, handler]. A cause's advice has those of the verdict's advice with the same command. */
+/** Return the buttons that carry out `advice`, as [label, handler]. */
 function buttons(model, hierarchy, advice) {
-  const own = hierarchy?.verdict.advice.find(({ command }) => command && command === advice.command);
-  const actions = own && model.canOperate ? adviceActions(hierarchy, own) : [];
+  const actions = hierarchy && model.canOperate ? adviceActions(hierarchy, advice) : [];
   return [
     ...(BACKEND_ADVICE.has(advice.id) ? [[t("show-backends"), () => { location.hash = "#/pools"; }]] : []),
     ...actions.map(([label, target, body]) => [label, () => model.sendCommand(target, body)]),
@@ -76,7 +75,7 @@ export function Remedy({ model, hierarchy, entry }) {
 function Alarms({ active, stepCommands, now }) {
   const isNew = ({ command }, index) => command && !stepCommands.includes(command) && active.findIndex((alarm) => alarm.command === command) === index;
   return html`<h2>${t("active-alarms")}</h2><ul class="alarms">${active.map((alarm, index) => html`<li key=${alarm.text}>${shape(TONE_SHAPES[alarm.tone])}<div>${noBreak(alarm.since ? alarm.text.replace(/[.。]$/, "") : alarm.text)}
-    ${alarm.since && html` <span class="soft nb">(${t("since", { time: moment(alarm.since, now) })})</span>`}${isNew(alarm, index) && html`<${Command} text=${alarm.command} />`}</div></li>`)}</ul>`;
+    ${alarm.since && html` <span class="soft nb">(${t("since", { time: moment(alarm.since, now) })})</span>`}${alarm.consequences?.map((text) => html`<p class="soft" key=${text}>${noBreak(text)}</p>`)}${isNew(alarm, index) && html`<${Command} text=${alarm.command} />`}</div></li>`)}</ul>`;
 }
 
 /** Render the cluster's active alarms, and the next steps for them and for `hierarchy`, which may be undefined.
@@ -90,10 +89,10 @@ export function Advice({ model, hierarchy }) {
   const remedies = causes(status).map(({ advice }) => advice).filter(Boolean);
   const symptoms = symptomAdvice(status, hierarchy);
   const isFolded = Boolean(lead?.advice);
-  const lowSpace = spaceAdvice(status).filter(({ values }) => !causes(status).some(({ cause }) => cause.values.path === values.path));
-  const all = steps([...remedies, ...(isFolded ? [] : symptoms), ...lowSpace]);
+  const isCause = ({ values }) => isFolded && values.path === lead.cause.values.path;
+  const all = steps([...remedies, ...(isFolded ? [] : symptoms), ...spaceAdvice(status).filter((advice) => !isCause(advice))]);
   const todo = all.filter(({ key, advice }) => advice.id !== "wait" && !(isFolded && key === stepKey(lead.advice)));
-  const folded = steps(isFolded ? symptoms : []).filter(({ key, advice }) => advice.id !== "wait" && !all.some((step) => step.key === key));
+  const folded = steps(isFolded ? [...spaceAdvice(status), ...symptoms] : []).filter(({ key, advice }) => advice.id !== "wait" && !all.some((step) => step.key === key));
   const hasWork = todo.length + tasks.length > 0;
   const isIdle = !hasWork && !active.length && !lead;
   const list = (items) => html`<ol>${items.map((step) => html`<${Step} key=${step.key} model=${model} hierarchy=${hierarchy} step=${step} isUrgent=${!isFolded && hierarchy?.verdict.tone !== "ok"} />`)}</ol>`;

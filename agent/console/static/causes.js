@@ -15,7 +15,7 @@ export function leadingCause(status, hierarchy) {
 export const worstHierarchy = (status) => causes(status).flatMap(({ services }) => services).find((service) => status.hierarchies.some(({ name }) => name === service));
 
 /** Return a statement as a clause, without a final full stop. A frame from a newer agent is left out. */
-export function statementText(statement) {
+function statementText(statement) {
   const text = verdictText(statement.section, statement);
   const clause = statement.section === "headline" ? t("is", { name: statement.values.name, what: text }) : text;
   return (statement.frame in catalogue.texts.page ? t(statement.frame, { ...statement.values, cause: clause }) : clause).replace(/[.。]+$/, "");
@@ -31,6 +31,9 @@ export function capitalize(text, message) {
 export function causeText({ effect, cause }) {
   return capitalize(effect ? t("because", { effect: statementText(effect), cause: statementText(cause) }) : statementText(cause), effect ?? cause);
 }
+
+/** Return the consequences of an entry as sentences. */
+export const consequenceTexts = ({ consequences }) => consequences.map((statement) => t("sentence", { text: capitalize(statementText(statement), statement) }));
 
 /** Return whether an entry accounts for the item `key` of `part`, which is "problems" or "tags". */
 export const isExplained = (status, part, key) => causes(status).some(({ explains }) => explains[part].includes(key));

@@ -2,7 +2,7 @@
 import { html } from "./vendor/htm-preact-3.1.1.js";
 import { Advice, Remedy } from "./advice.js";
 import { Timeline } from "./bars.js";
-import { capitalize, causeText, isExplained, leadingCause, otherReasons, statementText } from "./causes.js";
+import { capitalize, causeText, consequenceTexts, isExplained, leadingCause, otherReasons } from "./causes.js";
 import { noBreak, withCode } from "./dialog.js";
 import { Events } from "./events.js";
 import { causeStartTime, causeTone, headlineProblem, pathState, poolTone, summary } from "./health.js";
@@ -27,8 +27,8 @@ function reasons(why) {
 /** Return the sentences beneath a cause: the state of the hierarchy unless the headline has it, the consequences, and the remaining reasons. */
 function consequences(status, hierarchy, entry) {
   const hasState = !hierarchy || entry.state === "down" || [entry.effect, entry.cause].some((statement) => statement?.section === "headline");
-  const clauses = [...(hasState ? [] : [summary(status, hierarchy).title]), ...entry.consequences.map((statement) => capitalize(statementText(statement), statement))];
-  return [...new Set(clauses)].map((text) => t("sentence", { text })).concat(hierarchy ? reasons(otherReasons(status, hierarchy)) : []).filter(Boolean);
+  const state = !hasState && t("sentence", { text: summary(status, hierarchy).title });
+  return [...new Set([state, ...consequenceTexts(entry), hierarchy && reasons(otherReasons(status, hierarchy))])].filter(Boolean);
 }
 
 /** Show the response to the last command. */

@@ -95,7 +95,7 @@ def test_first_screen_explains_path_down_arbiter_outage_and_node_loss(cluster: C
     with overview(browser, cluster, "db-02") as page:
         cluster.network.cut("db-01", "eth1")
         path = {"node": "db-01", "paths": "eni-1"}
-        shared = [english("problem.path-down", **path), english("advice.repair-path", **path)]
+        shared = [english("problem.path-down", **path).rstrip("."), english("advice.repair-path", **path)]
         assert_incident(
             page, cluster, "db-02", "path-down", shared=shared, more=[str(VIRTUAL_ADDRESS), quorum(3)]
         )
@@ -105,9 +105,8 @@ def test_first_screen_explains_path_down_arbiter_outage_and_node_loss(cluster: C
         cluster.cloud.set_faults(
             Rule(operation="dynamodb:*", fault="error", status=500, code="InternalServerError")
         )
-        shared = ["InternalServerError", english("advice.reach-arbiter", node="db-02"), "kage check"]
-        more = [english("problem.no-arbiter", node="db-02", why=""), quorum(2)]
-        assert_incident(page, cluster, "db-02", "arbiter", shared=shared, more=more)
+        shared = ["InternalServerError", english("advice.await-aws")]
+        assert_incident(page, cluster, "db-02", "arbiter", shared=shared, more=[quorum(2)])
         cluster.cloud.set_faults()
         page.get_by_text(quorum(3)).wait_for()
 
@@ -115,7 +114,7 @@ def test_first_screen_explains_path_down_arbiter_outage_and_node_loss(cluster: C
         cluster.power_off("db-01")
         shared = [
             english("headline.in-service", node="db-02"),
-            english("why.lost", node="db-01"),
+            english("finding.nodes-lost", nodes="db-01"),
             english("advice.start-node", node="db-01"),
         ]
         assert_incident(page, cluster, "db-02", "node-lost", shared=shared, more=[quorum(2)])
@@ -132,7 +131,7 @@ def test_first_screen_explains_loss_of_all_backends(cluster: Cluster, browser: A
             cluster.wait_until(lambda: cluster.api("db-01").health().state != "down", TIMEOUT_S, "it serves")
             backends.kill_all()
             shared = [
-                english("headline.no-backends", pool="shop", owner="db-01"),
+                english("finding.no-backends", pool="shop"),
                 english("advice.start-backends", pool="shop"),
                 "kage pools",
             ]
