@@ -71,6 +71,8 @@ class Texts(msgspec.Struct, frozen=True):
             return fallback or str(phrase)
 
     def _render_value(self, name: str, value: object) -> str:
+        if isinstance(value, dict) and self.language in value:  # The phrase carries its own translation.
+            return str(value[self.language])
         if isinstance(value, dict):
             values = {name: self._render_value(name, item) for name, item in value.items()}
             return self.phrase[values["id"]].format_map(values)

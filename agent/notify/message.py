@@ -110,13 +110,16 @@ class NoticeMessage:
 
     @property
     def body(self) -> str:
-        """Return the message as human-readable plain text."""
+        """Return the message as human-readable plain text. An incident has only its cause and its action."""
+        if self.incident_id:
+            action = f"{self.left}\n" if self.incident_state == "open" else ""
+            incident = f"incident: {self.incident_id} ({self.incident_state})"
+            return f"{self.text}\n{action}\n{self.node}, {self.time}\n{incident}\n"
         about = {
             "hierarchy": self.hierarchy,
             "resource": self.resource,
             "peer": self.peer,
             "why": self.reason,
-            "incident": self.incident_id and f"{self.incident_id} ({self.incident_state})",
         }
         lines = [
             self.happened,
@@ -170,6 +173,8 @@ def build_message(
         return built
     if announcement.is_about_client_path or announcement.condition:
         built = replace(built, did=catalogue.render(message("incident-no-action")))
+    if advice := announcement.what.get("advice"):
+        built = replace(built, left=one_line(catalogue.render(advice, built.left)))
     return replace(
         built,
         happened=catalogue.render(

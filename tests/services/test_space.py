@@ -191,15 +191,14 @@ def test_episode_that_begins_in_a_partition_after_a_restart_has_one_event(disks:
     simulate(scenario)
 
 
-@pytest.mark.parametrize(("free_mib", "is_named"), [(20, True), (90, False)])
-def test_page_of_an_outage_names_only_a_nearly_full_filesystem(
-    disks: Disks, monkeypatch: pytest.MonkeyPatch, free_mib: int, *, is_named: bool
+def test_page_of_an_outage_does_not_blame_a_filesystem_that_is_only_low_on_space(
+    disks: Disks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pager = Pager()
     monkeypatch.setattr(notifier, "open_destination", lambda *_, **__: pager)
 
     async def scenario(cluster: VirtualCluster) -> None:
-        disks.data = figures(free_mib)
+        disks.data = figures(20)
         disks.system["b"] = figures(20)
         await cluster.start(cluster_toml() + PAGER)
         await asyncio.sleep(40)
@@ -208,8 +207,7 @@ def test_page_of_an_outage_names_only_a_nearly_full_filesystem(
             cluster[node].broken.add("app-db")
         await cluster.until(lambda: pager.messages)
         assert pager.messages[0].text.startswith("app is down")
-        assert pager.messages[0].text.endswith(f"; {LOW}") is is_named
-        assert pager.messages[0].text.count("low on space") == is_named
+        assert DATA not in pager.messages[0].text
 
     simulate(scenario)
 

@@ -162,7 +162,7 @@ def _add_fault(symptoms: Symptoms, group: Sequence[Cause], views: dict[str, Hier
     view = views[lead.hierarchy]
     alike = [found for found in group if _identify(found) == _identify(lead)]
     nodes = sorted({found.nodes[0] for found in alike if lead.is_fact or found.tag == lead.tag})
-    cause = _describe(lead, view, nodes)
+    cause = describe_diagnosis(lead, view, nodes)
     fault = symptoms.add_fault(lead.id, cause, _advise(symptoms.status, view, alike, nodes), nodes)
     if lead.is_fact:
         fault.add_consequence(_describe_evidence(lead, view, nodes))
@@ -170,7 +170,7 @@ def _add_fault(symptoms: Symptoms, group: Sequence[Cause], views: dict[str, Hier
         node = found.nodes[0]
         claim_failure(symptoms, fault, views[found.hierarchy], tag=found.tag, node=node)
         if found not in alike and not (found.id == causes.OBSERVED and found.tag == lead.tag):
-            fault.add_consequence(_describe(found, views[found.hierarchy], [node]))
+            fault.add_consequence(describe_diagnosis(found, views[found.hierarchy], [node]))
         _claim_readiness(symptoms, fault, views[found.hierarchy], node)
     names = [item.name for item in fault.headlines]
     if names and headline_of(fault.headlines[0]).id == "stuck":  # The resource may still be running.
@@ -192,7 +192,8 @@ def _claim_readiness(symptoms: Symptoms, fault: Fault, view: HierarchyView, node
             symptoms.claim_problems(fault, [problem])
 
 
-def _describe(cause: Cause, view: HierarchyView, nodes: list[str]) -> Statement:
+def describe_diagnosis(cause: Cause, view: HierarchyView, nodes: list[str]) -> Statement:
+    """Return a node's diagnosis as a clause that names `nodes`."""
     frame = "cause-on" if cause.is_fact else "cause-waiting" if cause.is_waiting else "cause-of"
     values: Values = {**cause.values, "nodes": nodes, "label": find_label(view, cause.tag)}
     return Statement(section="cause", id=cause.id, values=values, frame=frame)

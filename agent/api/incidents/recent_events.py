@@ -55,6 +55,8 @@ class RecentEvents:
         self.planned_time = 0.0  # the time of the last sign of planned work anywhere in the cluster
         self.moving = set[str]()  # the hierarchies that were stopped on purpose and are not back yet
         self.planned_moves: dict[str, PlannedMove] = {}  # by hierarchy
+        # The node and the Unix time of each hierarchy's last start that no planned move has caused.
+        self.unplanned_starts: dict[str, tuple[str, float]] = {}
         # The hierarchies that the previous agent ran here, until they are seen in service again.
         self.inherited = set(running)
         self.failing_destinations = Counter[str]()  # by node
@@ -107,6 +109,8 @@ class RecentEvents:
             self.planned_moves[name] = PlannedMove(event.node, event.time)
         elif kind in (Kind.FAILOVER_BEGUN, Kind.OWNERSHIP_LOST) or (kind is Kind.OWNERSHIP_TAKEN and failure):
             self.planned_moves.pop(name, None)
+        elif kind is Kind.IN_SERVICE and name not in self.planned_moves:
+            self.unplanned_starts[name] = (event.node, event.time)
 
     def _read_intention(self, event: LoggedNotice) -> None:
         kind, facts = event.notice.kind, dict(event.notice.phrase or {})

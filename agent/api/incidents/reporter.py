@@ -15,8 +15,10 @@ from contextlib import suppress
 from heapq import merge
 
 import msgspec
+from msgspec.structs import replace
 
-from agent.api.analysis.health import active_balancers
+from agent.api.analysis.health import active_balancers, compute_health
+from agent.api.analysis.verdict import with_verdicts
 from agent.api.incidents.ledger import Ledger
 from agent.api.incidents.observations import observe
 from agent.api.incidents.tracker import IncidentTracker
@@ -35,6 +37,7 @@ BATCH_S = 0.25  # The events of this period are evaluated together, which limits
 # The state is evaluated at each event, and every second for a while after it. A change that no event reports,
 # such as a failed tracked check on a standby, is noticed at the longer intervals.
 ACTIVE_S, ACTIVE_INTERVAL_S, UNWELL_INTERVAL_S, IDLE_INTERVAL_S = 15.0, 1.0, 2.0, 30.0
+EVIDENCE_WAIT_S = 1.0  # A peer that does not respond delays a page by this much.
 
 _log = logging.getLogger(__name__)
 
@@ -94,9 +97,10 @@ class IncidentReporter:
         active_until = clock.monotonic() + ACTIVE_S
         while self._is_wanted() and ledger is self._ledger:
             await self._update(tracker)
-            if tracker.due():
+            if due := tracker.due():
+                evidence = None if all(item.resolved for item in due) else await self._collect_evidence()
                 await self._history.refresh()  # A peer may have made the announcement a moment ago.
-                await self._update(tracker)
+                await self._update(tracker, evidence)
             announcements = tracker.due()
             for announcement in announcements:
                 tracker.enter(self._context.me, announcement)
@@ -117,7 +121,13 @@ class IncidentReporter:
             return True
         return False
 
-    async def _update(self, tracker: IncidentTracker) -> None:
+    async def _collect_evidence(self) -> Evidence:
+        """Return the evidence for the causes, as far as it arrives within `EVIDENCE_WAIT_S`."""
+        status = self._get_status()
+        return await self._backend.evidence.get(status, max_age_s=BATCH_S, wait_s=EVIDENCE_WAIT_S)
+
+    async def _update(self, tracker: IncidentTracker, for_causes: Evidence | None = None) -> None:
+        """Pass the current state to the tracker. With `for_causes`, it includes `health.causes`."""
         status, evidence = self._get_status(), Evidence()
         if status.pools or any(active_balancers(status)):
             evidence = await self._backend.evidence.get(status, max_age_s=ACTIVE_INTERVAL_S)
@@ -126,6 +136,8 @@ class IncidentReporter:
         if tracker.awaits_resolution and not conditions:
             conditions, _ = await self._backend.services.conditions.collect()
             status = self._get_status()
+        if for_causes is not None:
+            status = replace(status, health=compute_health(with_verdicts(status), for_causes))
         logs = self._history.notices_by_node(self._last_ids)
         self._last_ids |= {node: log[-1].id for node, log in logs.items()}
         events = merge(*logs.values(), key=lambda event: event.time)

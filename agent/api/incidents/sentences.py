@@ -2,9 +2,65 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from agent.api.incidents.observations import Observation, State
 from agent.core.phrases import Phrase, message
+from agent.i18n import LANGUAGES, in_english, texts
 from agent.notify.incident import Announcement, Subject, Topic
+
+MAX_WORDS = 45  # for the sentence and the action; the last lines of an email have another five
+_MIN_CAUSE_WORDS = 22  # An action that would leave fewer words for a long cause is left to `kage status`.
+_MAX_CAUSE_LENGTH = 300  # in characters, because Japanese output has no spaces
+
+
+def translate(render: Callable[[str], str]) -> Phrase:
+    """Return a phrase that carries its own text in each language. A release before 0.7.0 shows English."""
+    others = {language: render(language) for language in LANGUAGES if language != "en"}
+    return Phrase({**message("clauses", clauses=[render("en")]), **others})
+
+
+def compose_page(describe: Callable[[Phrase], Phrase], cause: Phrase, advice: Phrase | None = None) -> Phrase:
+    """Return the sentence that `describe` makes of `cause`, with the advice, in at most `MAX_WORDS` words."""
+    cause_words = _count_words(cause)
+    room = MAX_WORDS - (_count_words(describe(cause)) - cause_words)
+    if advice is not None and (rest := room - _count_words(advice)) >= min(cause_words, _MIN_CAUSE_WORDS):
+        return Phrase({**describe(_shorten(cause, rest)), "advice": advice})
+    return describe(_shorten(cause, room - len(texts().notice["incident"].left.split())))
+
+
+def find_shown_cause(opening: Announcement) -> Phrase:
+    """Return the cause that the sentence of an opening names."""
+    sentence = opening.what.get("what", opening.what)  # The note about flapping encloses the sentence.
+    return Phrase(sentence.get("why", opening.why))
+
+
+def as_former_cause(cause: Phrase) -> Phrase:
+    """Mark a cause from the status, which is in the present tense, for the message that ends an incident."""
+    clauses = [cause, *cause.get("clauses", ())]
+    if not any(isinstance(clause, dict) and not clause.keys().isdisjoint(LANGUAGES) for clause in clauses):
+        return cause
+    return translate(lambda language: texts(language).render(message("incident-former-cause", why=cause)))
+
+
+def _count_words(phrase: Phrase) -> int:
+    return len(in_english(phrase).split())
+
+
+def _shorten(cause: Phrase, max_words: int) -> Phrase:
+    english = in_english(cause)
+    words = english.split()
+    if len(words) <= max_words and len(english) <= _MAX_CAUSE_LENGTH:
+        return cause
+    kept = " ".join(words[:max_words])[:_MAX_CAUSE_LENGTH]
+
+    def render(language: str) -> str:
+        text = texts(language).render(cause, english)
+        if language != "en" and len(text) <= len(kept):
+            return text
+        return f"{kept if language == 'en' else text[: len(kept)]}…"
+
+    return translate(render)
 
 
 def describe_opening(subject: Subject, why: Phrase, *, is_certain: bool, is_serving: bool = True) -> Phrase:
@@ -26,10 +82,12 @@ def describe_resolution(
     is_flapping: bool,
     was_planned: bool = False,
     rolled_back_by: str = "",
+    failed_over_to: str = "",
 ) -> Phrase:
     """Return the sentence that resolves the incident of `opening`, whose subject is now as `seen`.
 
     `was_planned` means that the last move was no failover. `rolled_back_by` is the target of a failed move.
+    `failed_over_to` is the target of a failover that a planned move has followed.
     """
     name, why, nodes = opening.service, Phrase(opening.why), list(seen.nodes)
     duration = describe_duration(length_s)
@@ -42,6 +100,16 @@ def describe_resolution(
     if rolled_back_by:
         return message(
             "incident-rolled-back", name=name, nodes=nodes, target=rolled_back_by, duration=duration, why=why
+        )
+    if opening.owner and failed_over_to not in ("", opening.owner):
+        return message(
+            "incident-moved-on",
+            name=name,
+            owner=opening.owner,
+            target=failed_over_to,
+            nodes=nodes,
+            duration=duration,
+            why=why,
         )
     if opening.owner and opening.owner not in nodes and not (was_planned or opening.is_about_client_path):
         return message(

@@ -19,6 +19,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -26,6 +27,7 @@ from agent.api.analysis.lookup import find_hierarchy
 from agent.api.analysis.service_state import SERVING, service_state
 from agent.api.analysis.verdict import REACHABLE
 from agent.api.incidents import sentences
+from agent.api.incidents.explanations import Explainer, find_diagnosis, find_failed_resource
 from agent.api.incidents.faults import Fault, FaultKind, classify, list_explained
 from agent.api.incidents.ledger import Incident, Ledger, find_resolution, first_announcement
 from agent.api.incidents.observations import (
@@ -40,16 +42,17 @@ from agent.api.incidents.observations import (
     observe_unprobed,
 )
 from agent.api.incidents.recent_events import Failure, RecentEvents
-from agent.api.incidents.space import with_exhausted_filesystem
 from agent.api.reports import StatusReport
 from agent.core.effects import Kind
 from agent.core.phrases import Phrase, message
 from agent.core.protocol_version import FURTHER_INCIDENTS_VERSION
 from agent.notify.incident import Announcement, Subject, Topic, read_announcement
 from agent.storage.notice_log import LoggedNotice
+from agent.system.causes import Cause
 from agent.system.condition_view import ConditionView
 
 TURN_S = 5.0
+DIAGNOSIS_WAIT_S = 2.5  # A page waits this long for the cause of a failure, which is well within a turn.
 SETTLE_S = 5.0  # An incident is resolved once its subject has been well for this long.
 # After this many incidents within the window, the next one needs the longer time to settle.
 FLAP_COUNT, FLAP_WINDOW_S, FLAP_SETTLE_S = 2, 900.0, 300.0
@@ -73,6 +76,7 @@ class _Episode:
     failed_at: float = 0.0
     last_failure: Failure | None = None
     kill: Failure | None = None  # Planned work has killed an application.
+    diagnosis: Cause | None = None  # the best one of `failure`, which the status drops after a recovery
 
     def add_failure(self, failure: Failure, now: float) -> None:
         """Record a failure that an event has proved."""
@@ -81,6 +85,17 @@ class _Episode:
         if self.failure is None:
             self.failure = failure
             self.failed_at = now
+
+    def note_diagnosis(self, status: StatusReport) -> None:
+        """Retain the diagnosis of the first failure, unless a more decisive one is already known."""
+        found = find_diagnosis(status, self.failure.why) if self.failure is not None else None
+        if found is not None and (self.diagnosis is None or found.rank < self.diagnosis.rank):
+            self.diagnosis = found
+
+    def awaits_diagnosis(self, now: float) -> bool:
+        """Return whether a resource has just failed, and its node has yet to say why."""
+        is_diagnosable = self.failure is not None and find_failed_resource(self.failure.why) is not None
+        return is_diagnosable and self.diagnosis is None and now < self.failed_at + DIAGNOSIS_WAIT_S
 
 
 @dataclass
@@ -165,6 +180,8 @@ class IncidentTracker:
             self._observe(subject, watch, seen)
             if subject.topic is Topic.OUTAGE:
                 self._track_relapse(subject, watch)
+                for episode in filter(None, (watch.episode, watch.relapse)):
+                    episode.note_diagnosis(status)
             else:
                 self._track_faults(subject, watch, seen.faults)
             self._remember(subject, watch.seen)
@@ -404,10 +421,12 @@ class IncidentTracker:
         else:
             owner = next(iter(seen.nodes), "")
             due_at = min(due_at, max(watch.changed_at, episode.began_at) + seen.grace_s)
-        if not self._is_my_turn(due_at):
+        if not self._is_my_turn(due_at) or episode.awaits_diagnosis(self._now):
             return None
         is_certain = seen.is_certain or failure is not None
-        return self._announce(subject, why, episode.since, owner=owner, is_certain=is_certain)
+        return self._announce(
+            subject, why, episode.since, owner=owner, is_certain=is_certain, diagnosis=episode.diagnosis
+        )
 
     def _announce(
         self,
@@ -418,6 +437,7 @@ class IncidentTracker:
         owner: str = "",
         is_certain: bool,
         is_serving: bool = True,
+        diagnosis: Cause | None = None,
     ) -> Announcement | None:
         """Return the opening of the next incident, or None if an open incident explains its cause."""
         if self._is_open(subject):
@@ -426,7 +446,15 @@ class IncidentTracker:
             why = Phrase({**why, "series": min(kinds).value})
         # An older voter has no sentence for a standby that is merely not ready.
         is_certain = is_certain or (subject.topic is Topic.STANDBY and not self._are_peers_current)
-        time = self._status.time
+        explainer = Explainer(self._status, subject, diagnosis)
+        cause = explainer.explain(why)
+        describe = partial(
+            self._describe_opening,
+            subject,
+            is_flapping=self._is_flapping(subject, self._status.time, why.get("series", 0)),
+            is_certain=is_certain,
+            is_serving=is_serving,
+        )
         return Announcement(
             service=subject.service,
             topic=subject.topic,
@@ -436,7 +464,7 @@ class IncidentTracker:
             owner=owner,
             is_certain=is_certain,
             why=why,
-            what=self._describe_opening(subject, why, time, is_certain=is_certain, is_serving=is_serving),
+            what=sentences.compose_page(describe, cause, explainer.advice),
         )
 
     def _is_flapping(self, subject: Subject, opened_time: float, series: int) -> bool:
@@ -444,11 +472,10 @@ class IncidentTracker:
         return sum(opened_time - time < FLAP_WINDOW_S for time in times) >= FLAP_COUNT
 
     def _describe_opening(
-        self, subject: Subject, why: Phrase, time: float, *, is_certain: bool, is_serving: bool = True
+        self, subject: Subject, why: Phrase, *, is_flapping: bool, is_certain: bool, is_serving: bool = True
     ) -> Phrase:
         what = sentences.describe_opening(subject, why, is_certain=is_certain, is_serving=is_serving)
-        what = with_exhausted_filesystem(what, subject, self._status)
-        if not self._is_flapping(subject, time, why.get("series", 0)):
+        if not is_flapping:
             return what
         return message("incident-flapping", what=what, duration=sentences.describe_duration(FLAP_SETTLE_S))
 
@@ -469,8 +496,14 @@ class IncidentTracker:
         ):
             return opening
         why = message("incident-later-cause", why=latest, earlier=Phrase(opening.why))
-        what = self._describe_opening(subject, why, opening.time_ms / 1_000, is_certain=opening.is_certain)
-        return replace(opening, why=why, what=what)
+        explainer = Explainer(status, subject)
+        earlier = sentences.find_shown_cause(opening)
+        cause = message("incident-later-cause", why=explainer.explain(latest), earlier=earlier)
+        is_flapping = self._is_flapping(subject, opening.time_ms / 1_000, 0)
+        describe = partial(
+            self._describe_opening, subject, is_flapping=is_flapping, is_certain=opening.is_certain
+        )
+        return replace(opening, why=why, what=sentences.compose_page(describe, cause, explainer.advice))
 
     def _follow_up(self, incident: Incident, watch: _Watch) -> Announcement | None:
         """Return the resolution or the repetition of an open incident, if either is due."""
@@ -489,22 +522,48 @@ class IncidentTracker:
             return None
         episode = None if opening.series else watch.episode  # It belongs to the incident that opened first.
         failure = episode.failure if episode is not None else None
+        cause = sentences.find_shown_cause(opening)
         if failure is not None and (not opening.is_certain or opening.is_about_client_path):
             opening = replace(opening, is_certain=True, why=failure.why)
+            cause = failure.why
+        if episode is not None:
+            cause = self._complete_cause(opening, cause, episode)
         since = min(opening.since_ms / 1_000, episode.since if episode else math.inf)
         length_s = max(0.0, self._status.time - (self._now - watch.changed_at) - since)
-        described = _with_kill(opening, episode)
         move = self._events.planned_moves.get(opening.service)
         is_rollback = move is not None and move.rollback_time >= since and self._are_peers_current
-        what = sentences.describe_resolution(
-            described,
-            watch.seen,
-            length_s,
-            is_flapping=is_flapping,
-            was_planned=move is not None,
-            rolled_back_by=move.rolled_back_by if move and is_rollback else "",
-        )
+        start_node, start_time = self._events.unplanned_starts.get(opening.service, ("", -math.inf))
+        has_moved_on = move is not None and start_time >= since and start_node not in watch.seen.nodes
+        has_moved_on = has_moved_on and self._are_peers_current and not opening.is_about_client_path
+
+        def describe(why: Phrase) -> Phrase:
+            return sentences.describe_resolution(
+                replace(opening, why=why),
+                watch.seen,
+                length_s,
+                is_flapping=is_flapping,
+                was_planned=move is not None or opening.is_about_client_path,
+                rolled_back_by=move.rolled_back_by if move and is_rollback else "",
+                failed_over_to=start_node if has_moved_on else "",
+            )
+
+        what = sentences.compose_page(describe, sentences.as_former_cause(cause))
         return replace(opening, resolved=True, length_ms=round(length_s * 1_000), what=what)
+
+    def _complete_cause(self, opening: Announcement, cause: Phrase, episode: _Episode) -> Phrase:
+        """Add to the cause of an opening what has become known only afterwards."""
+        diagnosis = episode.diagnosis
+        is_unexplained = find_failed_resource(cause) is not None
+        if (
+            is_unexplained
+            and diagnosis
+            and find_failed_resource(opening.why) == (diagnosis.tag, *diagnosis.nodes)
+        ):
+            cause = Explainer(self._status, opening.subject, diagnosis).describe_resource(opening.why)
+        # A slow stop opens the incident before it is killed.
+        if episode.kill is None or episode.kill.why == opening.why:
+            return cause
+        return message("incident-later-cause", why=episode.kill.why, earlier=cause)
 
     def _must_repeat(self, incident: Incident) -> bool:
         """Return whether this node must stand in for the nodes that announced an incident's current state."""
@@ -522,12 +581,3 @@ class IncidentTracker:
         heard_time = next((node.heard_time for node in self._status.nodes if node.name == name), None)
         delivery_s = RESOLUTION_DELIVERY_S if announcement.resolved else OPENING_DELIVERY_S
         return heard_time is not None and heard_time - time < delivery_s
-
-
-def _with_kill(opening: Announcement, episode: _Episode | None) -> Announcement:
-    """Add a later kill to an incident's cause, because a slow stop opens the incident before it is killed."""
-    if episode is None or episode.kill is None or episode.kill.why == opening.why:
-        return opening
-    return replace(
-        opening, why=message("incident-later-cause", why=episode.kill.why, earlier=Phrase(opening.why))
-    )

@@ -4,7 +4,8 @@ Invariants:
 - The monitor only reads the results that the executor has recorded. No action waits for it, and the core
   never learns of a cause.
 - A cause outlasts the retries, the stop and the failover. It ends when the resource works again, or when the
-  core no longer holds its failure against this node.
+  core no longer holds its failure against this node. After a quick recovery it stays for `LINGER_S`, so that
+  the page about the outage can name it.
 - The monitor sleeps while no resource is starting or has a fault.
 """
 
@@ -39,6 +40,7 @@ CRASH_PERIOD_S = 15.0  # The log of this time before a crash is read, in additio
 MAX_CRASH_PERIOD_S = 120.0
 WAIT_GRACE_S = 5.0  # A start that has waited this long for its health check gets a cause.
 REPEAT_INTERVAL_S = 15.0  # The pause between the diagnoses of a waiting start, or of repeated checks.
+LINGER_S = 5.0
 MAX_CONCURRENT = 2  # The further diagnoses wait, so that many failures do not load the host.
 
 _STARTS = (Action.RESTORE.value, Action.RECOVER.value)
@@ -76,6 +78,9 @@ class DiagnosisMonitor:
         self._monitor_of = monitor_of
         self._redact = redact
         self._episodes = dict[Tag, _Episode]()
+        self._ended = dict[
+            Tag, tuple[_Episode, float]
+        ]()  # Each with the monotonic time at which it is dropped.
         self._slots = asyncio.Semaphore(MAX_CONCURRENT)
         self._changed = asyncio.Event()
         self.shared = SharedCauses(context)
@@ -90,9 +95,10 @@ class DiagnosisMonitor:
                     self._episodes.setdefault(tag, _Episode())
                 for tag, episode in list(self._episodes.items()):
                     self._advance(group, tag, episode)
+                self._drop_ended()
                 self._publish()
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(POLL_INTERVAL_S if self._episodes else None):
+                    async with asyncio.timeout(POLL_INTERVAL_S if self._episodes or self._ended else None):
                         await self._activity.needs_attention.wait()
 
     async def _share(self) -> None:
@@ -105,15 +111,29 @@ class DiagnosisMonitor:
 
     def _publish(self) -> None:
         before = self.shared.changes
-        self.shared.replace_own([episode.cause for episode in self._episodes.values() if episode.cause])
+        episodes = [*self._episodes.values(), *(episode for episode, _ in self._ended.values())]
+        self.shared.replace_own([episode.cause for episode in episodes if episode.cause])
         if self.shared.changes != before:
             self._changed.set()
+
+    def _drop_ended(self) -> None:
+        """Forget each fault that has been over for `LINGER_S`, or whose resource has a new episode."""
+        now = self._context.clock.monotonic()
+        for tag, (episode, until) in list(self._ended.items()):
+            if now >= until or tag in self._episodes:
+                if episode.task is not None:
+                    episode.task.cancel()
+                del self._ended[tag]
 
     def _advance(self, group: asyncio.TaskGroup, tag: Tag, episode: _Episode) -> None:
         """End an episode whose fault is over, or start its next diagnosis if one is due."""
         resource = self._context.cluster.local_resource(tag)
         if resource is None or not (resource.has_fault or resource.is_starting):
-            if episode.task is not None:
+            result = episode.result
+            is_recent = result is not None and self._context.clock.time() - result.time < LINGER_S
+            if resource is not None and is_recent:
+                self._ended[tag] = (episode, self._context.clock.monotonic() + LINGER_S)
+            elif episode.task is not None:
                 episode.task.cancel()
             del self._episodes[tag]
             return

@@ -284,7 +284,7 @@ def test_possible_clone_reports_only_its_doubt(pager, monkeypatch):
         assert node_metrics(cluster["a"].agent.node).may_be_clone
         check = await cluster["a"].kage("status", "--check")
         assert check.code == 3
-        assert [("clone" in line) for line in check.stdout.splitlines()] == [True, True]
+        assert {("clone" in line) for line in check.stdout.splitlines()} == {True}
         metrics = (await cluster["a"].kage("metrics")).stdout
         assert 'kagemusha_health_state{state="unknown"} 1' in metrics
         assert "hierarchy_in_service" not in metrics

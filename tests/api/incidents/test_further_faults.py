@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 RECOVERING = cluster_toml() + "max_recoveries = 100\n"
 DENIAL = Finding("AWS denies ReplaceRoute", "run kage aws setup", code="denied")
 PATH = {"tag": "app-db", "address": "10.0.0.9:80", "node": "a", "owner": "a", "why": "refused", "seconds": 1}
-NO_ARBITER = "has no standby (b lost access to the arbiter)"
+NO_ARBITER = "has no standby (AWS is unreachable from b"
 
 
 @pytest.fixture

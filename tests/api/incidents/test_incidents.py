@@ -145,7 +145,7 @@ def test_resource_failure_names_its_cause_and_the_new_owner(pager: Pager) -> Non
         cluster["a"].broken.add("app-db")
 
     run(scenario, cluster_toml("abc"))
-    cause = "(app-db failed on a: app-db is not running)"
+    cause = "(virtual (app-db) failed on a: app-db is broken on a)"
     assert pager.lines == [
         f"outage/1 open: app is down {cause}",
         f"outage/1 resolved: app failed over from a to b after N s {cause}",
@@ -178,7 +178,7 @@ def test_resource_that_fails_while_the_agent_is_stopped_is_no_node_failure(pager
 
     optional = '[hierarchy.app.resource.batch]\nkit = "virtual"\nid = "batch"\nfailover = false\n'
     run(scenario, cluster_toml() + optional)
-    cause = "(app-db was not running when the agent on a started)"
+    cause = "(virtual (app-db) was not running when the agent on a started)"
     outage = [f"outage/1 open: app is down {cause}", f"outage/1 resolved: app is back on a after N s {cause}"]
     assert pager.lines == (outage if tag == "app-db" else [])
 
@@ -229,7 +229,7 @@ def test_peer_finishes_incident_whose_opener_died_before_delivery(pager: Pager, 
         cluster["a"].power_off()
         await asyncio.sleep(20)
         assert pager.states == ["outage/1 open", "outage/1 resolved"]
-        assert "app is down (a stopped responding; earlier, app-db failed on a" in pager.lines[0]
+        assert "app is down (a stopped responding; earlier, virtual (app-db) failed on a" in pager.lines[0]
         if returns:
             pager.cut_off.clear()
             cluster["a"].boot()
@@ -493,7 +493,8 @@ def test_failed_client_path_is_outage_until_it_answers(pager: Pager, path_states
             await asyncio.sleep(20)
         await kage(cluster, "maintenance on b")
         await asyncio.sleep(20)
-        assert pager.lines == ["outage/1 open: app is down (b got no answer from 10.0.0.9:80)"]
+        assert pager.states == ["outage/1 open"]
+        assert "does not answer at 10.0.0.9:80 from b" in pager.lines[0]
         path_states.append("ok")
         await kage(cluster, "maintenance off b")
 
@@ -560,7 +561,7 @@ def test_drill_whose_standby_cannot_start_opens_outage(pager: Pager) -> None:
         assert result.code == 1, result
 
     run(scenario)
-    assert pager.lines[0].startswith("outage/1 open: app is down (app-db failed on b"), pager.lines
+    assert pager.lines[0].startswith("outage/1 open: app is down (virtual (app-db) failed on b"), pager.lines
 
 
 def test_drill_that_fails_trial_of_only_standby_opens_incident(pager, monkeypatch) -> None:
