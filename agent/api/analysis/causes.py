@@ -89,6 +89,7 @@ _SUBJECTS = {
 def find_causes(status: StatusReport, health: HealthReport, evidence: Evidence) -> list[CauseEntry]:
     """Return an entry for each fault, worst first. The hierarchies must have their final verdicts."""
     symptoms = Symptoms(status, health, evidence)
+    _explain_rejections(symptoms)
     if not (status.removed_by or status.may_be_clone):  # Such a node knows nothing about the others.
         explain_aws(symptoms)
         explain_resources(symptoms)
@@ -98,7 +99,6 @@ def find_causes(status: StatusReport, health: HealthReport, evidence: Evidence) 
         explain_stalls(symptoms)
         explain_client_paths(symptoms)
         _explain_readiness(symptoms)
-    _explain_rejections(symptoms)
     _list_headlines(symptoms)
     _list_reasons(symptoms)
     _list_problems(symptoms)
@@ -210,10 +210,9 @@ def _list_reasons(symptoms: Symptoms) -> None:
 
 def _add_reason(symptoms: Symptoms, view: HierarchyView, reason: Saying) -> None:
     node = str(reason.values.get("node", ""))
+    advice = first_advice(view, *_REMEDIES.get(reason.id, ("look", "wait")), node=node)
     if reason.id == "node-maintenance":
         advice = Advice(id="end-maintenance", values={"name": node}, command=f"kage maintenance off {node}")
-    else:
-        advice = first_advice(view, *_REMEDIES.get(reason.id, ("look", "wait")), node=node)
     fault = _find_or_add(symptoms, reason.id, _describe_reason(view, reason), advice)
     fault.nodes += filter(None, [node])
     symptoms.claim_reasons(fault, view, reason.__eq__)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from agent.api.analysis.service_state import SERVING, service_state
+from agent.api.analysis.service_state import SERVING, is_planned, service_state
 from agent.api.analysis.symptoms import (
     Fault,
     Symptoms,
@@ -18,7 +18,7 @@ from agent.api.analysis.symptoms import (
     list_nodes,
 )
 from agent.api.analysis.verdict import REACHABLE, WAIT, absent_node_advice, arbiter_advice
-from agent.api.reports import Advice, HierarchyView, NodeView, Saying
+from agent.api.reports import Advice, HierarchyView, NodeView, Saying, StatusReport
 
 _ABSENCES = frozenset({"lost", "left", "never-heard"})  # These are both standings and IDs of reasons.
 _NO_MAJORITY = frozenset({"votes", "unreached"})
@@ -27,6 +27,8 @@ _BLOCKERS = _NO_MAJORITY | {"arbiter_bound", "isolated", "declined", "lacks-writ
 # The headlines that only repeat the absence, and those that say what the takeover waits for.
 _PLAIN_HEADLINES = frozenset({"silent", "not-in-service"})
 _WAITING_HEADLINES = frozenset({"confirming", "fencing"})
+_TAKEOVER_HEADLINES = frozenset({"starting", "stopped"})
+_MAX_TAKEOVER_S = 600.0  # The status does not name the former owner, and an older loss may be unrelated.
 
 
 def explain_absences(symptoms: Symptoms) -> None:
@@ -116,8 +118,21 @@ def _explains_headline(symptoms: Symptoms, view: HierarchyView, absent: Sequence
         return True
     if any(reason.id in _NO_MAJORITY for reason in symptoms.find_reasons(view)):
         return True
+    if headline.id in _TAKEOVER_HEADLINES:
+        return _follows_loss(symptoms.status, view, absent)
     is_needed = any(node in view.nodes for node in absent)
     return headline.id == "not-in-service" and is_needed and not view.held and view.maintenance is None
+
+
+def _follows_loss(status: StatusReport, view: HierarchyView, absent: Sequence[str]) -> bool:
+    """Return whether an unplanned start follows the recent loss of one of the hierarchy's nodes."""
+    return not is_planned(status, view) and any(
+        node.name in absent
+        and node.name in view.nodes
+        and node.standing == "lost"
+        and status.time - (node.heard_time or 0) <= _MAX_TAKEOVER_S
+        for node in status.nodes
+    )
 
 
 def _claim_outage(symptoms: Symptoms, fault: Fault, view: HierarchyView) -> None:
@@ -159,6 +174,6 @@ def _claim_fencing(symptoms: Symptoms, fault: Fault, view: HierarchyView) -> Non
 
 def _advise(view: HierarchyView, blockers: Sequence[Saying]) -> Advice | None:
     """Return the step that a takeover waits for, or None if the absent node should be brought back."""
-    if headline_of(view).id in {*_WAITING_HEADLINES, "owner-lost", "waiting"}:
+    if headline_of(view).id in {*_WAITING_HEADLINES, *_TAKEOVER_HEADLINES, "owner-lost", "waiting"}:
         return first_advice(view)
     return first_advice(view, "take", "network", "first-copy") if blockers else None

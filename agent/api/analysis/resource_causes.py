@@ -73,6 +73,12 @@ def claim_failure(symptoms: Symptoms, fault: Fault, view: HierarchyView, *, tag:
         symptoms.claim_reasons(fault, view, lambda reason: reason.id == "repairing", show=True)
     failures = symptoms.find_problems("standby-failed")
     symptoms.claim_problems(fault, [item for item in failures if item.values == {"tag": tag, "node": node}])
+    conditions = [
+        item
+        for item in symptoms.find_problems("warning", "peer-warning")
+        if item.condition and item.condition.subject.partition("/")[0] == tag and item.state != "down"
+    ]
+    symptoms.claim_problems(fault, [item for item in conditions if list_nodes(item) == [node]], show=True)
     if _explains_headline(symptoms.status, view, tag, node):
         symptoms.claim_headline(fault, view, show=headline_of(view).id not in _PLAIN_HEADLINES)
 
@@ -216,6 +222,9 @@ def _advise(status: StatusReport, view: HierarchyView, alike: Sequence[Cause], n
     values: Values = {**lead.values, "nodes": nodes, "label": find_label(view, lead.tag)}
     if any(found.is_waiting for found in alike):
         return Advice(id="fix-start", values={"nodes": nodes, "label": values["label"]})
+    mounted = [item.path for item in status.filesystems if item.hierarchy == view.name]
+    if view.owner and values.get("path") in mounted:  # A protected filesystem moves with its hierarchy.
+        values["nodes"] = [view.owner]
     id_ = _ADVICE.get(lead.id, "fix-cause")
     kept = {name: value for name, value in values.items() if name in {"nodes", "label", "path", "port"}}
     return Advice(id=id_, values=kept, command=f"kage recover {lead.tag}")

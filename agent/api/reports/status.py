@@ -192,7 +192,7 @@ class Statement(Saying, frozen=True, kw_only=True):
     A text of the section "headline" completes "NAME is ...", with the value `name`.
     """
 
-    section: str  # "headline" | "why" | "problem" | "cause"
+    section: str  # "headline" | "why" | "problem" | "cause" | "finding"
     # The ID of a text of the section "page" that encloses the clause as the value `cause`, or "".
     frame: str = ""
 

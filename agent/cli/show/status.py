@@ -22,7 +22,7 @@ from agent.api.analysis.health import (
     with_health,
 )
 from agent.api.analysis.lookup import require_hierarchy
-from agent.api.analysis.verdict import advice_text, verdict_sentence
+from agent.api.analysis.verdict import verdict_sentence
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError, NotOffered
 from agent.api.reports import EventView, HierarchyView, StatusReport, TimelineReport, WholeStatus
@@ -110,10 +110,7 @@ def _check(client: AgentClient, name: str | None, *, json: bool) -> int:
     findings += [
         (health.services[view.name], verdict_sentence(view, language())) for view in report.hierarchies
     ]
-    lines = list[str]()
-    for entry in health.causes:
-        lines.append(cause_sentence(entry, language()))
-        lines += [advice_text(entry.advice, report.node, language())] if entry.advice else []
+    lines = [cause_sentence(entry, language()) for entry in health.causes]
     symptoms = (text for _, text in sorted(findings, key=lambda finding: -STATES.index(finding[0])))
     lines += [text for text in symptoms if text not in lines and f"{text}." not in lines]
     first, *others = lines or [state_name(health.state)]

@@ -54,6 +54,7 @@ class _Omitted(IntEnum):
     """The parts that a status with a fault leaves out, in this order, until it is short enough."""
 
     NOTHING = auto()
+    NOTES = auto()
     UNAFFECTED_TREES = auto()
     SPACE_TABLE = auto()
     FURTHER_TREES = auto()
@@ -83,6 +84,7 @@ def status_page(
         causes = [row for entry in health.causes for row in cause_rows(entry, report.node, 0)]
         return [*causes, *_full_page(report, terminal=terminal, mirrors=mirrors)]
     max_words = MAX_WORDS + WORDS_PER_FURTHER_FAULT * (len(health.causes) - 1)
+    page: Page = []
     for omitted in _Omitted:
         page = _fault_page(report, health, omitted, terminal=terminal, mirrors=mirrors)
         if not shorten or len(render_plain(page).split()) <= max_words:
@@ -110,7 +112,8 @@ def _fault_page(
             brief = replace(view, verdict=replace(view.verdict, why=[]))
             page.append(_verdict(report, brief if omitted >= _Omitted.REMARKS else view))
     page += [*health_rows(replace(health, problems=[])), Row()]
-    page += [_header(report), *space_warnings(report), *_warnings(report)]
+    warnings = _warnings(report, with_notes=omitted < _Omitted.NOTES)
+    page += [_header(report), *space_warnings(report), *warnings]
     if omitted < _Omitted.NODE_TABLE:
         page += [Row(), _comm_table(report, terminal=terminal)]
     if omitted < _Omitted.SPACE_TABLE:
@@ -124,7 +127,7 @@ def _fault_page(
         page += _hierarchy_rows(report, view, terminal=terminal, mirrors=mirrors)
     if steps := [advice_text(advice, report.node, language()) for advice in last_resorts]:
         page += [Row(), *(Row((Cell(step, "yellow"),)) for step in steps[: 1 if is_terse else None])]
-    if omitted is not _Omitted.NOTHING and report.hierarchies:
+    if omitted > _Omitted.NOTES and report.hierarchies:
         page += [Row(), Row((Cell(texts(language()).page["status-folded"], "dim"),))]
     return [*page, *_closing_rows(report)]
 
@@ -229,9 +232,10 @@ def _rejection_rows(report: StatusReport) -> list[Row]:
     return lines
 
 
-def _warnings(report: StatusReport) -> list[Row]:
+def _warnings(report: StatusReport, *, with_notes: bool = True) -> list[Row]:
     catalogue, phrases = texts(language()), {view.text: view.phrase for view in report.conditions}
-    shown = [catalogue.render_event(phrases.get(text), text) for text in displayed_warnings(report)]
+    selected = [text for text in displayed_warnings(report) if with_notes or text not in report.notes]
+    shown = [catalogue.render_event(phrases.get(text), text) for text in selected]
     rows = [Row((Cell(f"warning: {text}", "yellow"),)) for text in shown]
     rows += [
         Row((Cell(f"note: {catalogue.render_event(view.phrase, view.text)}"),))

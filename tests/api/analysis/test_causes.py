@@ -398,3 +398,26 @@ def test_hierarchy_that_waits_for_a_failed_one_joins_its_entry() -> None:
 def test_condition_of_this_node_and_a_peer_is_one_entry() -> None:
     report = replace(status(warnings=[UNGUARDED.text]), conditions=[replace(UNGUARDED, node="db-01")])
     assert sentences(report, Evidence(conditions=[UNGUARDED])) == [f"on {BOTH}: no watchdog."]
+
+
+def test_condition_of_a_waiting_resource_is_listed_beneath_its_cause() -> None:
+    view = ConditionView(node="db-01", kind="action-prolonged", subject=DATABASE, text="it is still starting")
+    (entry,) = health_of(replace(waiting_start(), warnings=[view.text], conditions=[view])).causes
+    assert view.text in map(statement_text, entry.consequences)
+
+
+@pytest.mark.parametrize(
+    ("lost_for_s", "sentence"),
+    [(30, f"{DOWN} db-02 stopped responding."), (86_400, "groupware is starting on db-01.")],
+)
+def test_only_a_recent_loss_explains_an_unplanned_start(lost_for_s: int, sentence: str) -> None:
+    view = hierarchy(phases=("starting", "unknown"), why_not=("", "lost"), tree=resources("OSU", "unknown"))
+    assert sentences(status(view, replace(LOST, heard_time=status().time - lost_for_s)))[0] == sentence
+
+
+def test_protected_filesystem_is_to_be_cleaned_only_on_the_owner() -> None:
+    report = CASES["full disk"].report
+    disk = replace(in_large_cluster(report, hierarchy()).filesystems[0], path="/srv", hierarchy="groupware")
+    (entry,) = health_of(replace(report, filesystems=[disk])).causes
+    assert entry.advice is not None
+    assert "from /srv on db-01, or" in advice_text(entry.advice, "db-01")

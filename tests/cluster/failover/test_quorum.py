@@ -49,7 +49,7 @@ def test_partition_with_reachable_arbiter_keeps_service_on_owner(cluster: Cluste
     assert cluster.in_service("db-01")
     assert not [each for node in NODES for each in cluster.events_since(mark, node, *MOVES, "fencing-myself")]
     assert len(cluster.arbiter_writes()) > written, "which is why db-01 may go on"
-    owner, other = (cluster.kage_text(node, "status") for node in NODES)
+    owner, other = (cluster.kage_text(node, "status", HIERARCHY) for node in NODES)
     assert f"{HIERARCHY}  {english('headline.in-service', node='db-01')}" in owner
     assert f"without a standby, because {english('finding.nodes-lost', nodes='db-02')}" in owner
     assert f"{HIERARCHY}  {english('headline.silent', node='db-01')}" in other
