@@ -33,7 +33,7 @@ from agent.executor.probe import Symptom
 from agent.executor.start_watch import StartWatch
 from agent.process.runner import ABANDONED
 from agent.system.spawner import count_pending_spawns, wait_for_cancelled_spawns
-from recovery_kits.contract import Check, Kit, KitError, Unanswered, WorksInPart
+from recovery_kits.contract import Check, CommandFailed, Kit, KitError, Unanswered, WorksInPart
 from recovery_kits.linux.exhaustion import is_resource_exhaustion
 from recovery_kits.sdk.workload import ShowsWorkload
 
@@ -81,6 +81,7 @@ class _RunningAction:
     deadline_s: float = math.inf  # The time at which the action times out.
     took_ms: int = 0  # Set when the action finishes or times out.
     progress: str = ""  # The kit's most recent progress message.
+    command_output: str = ""  # The output of the command whose failure has made the action fail.
     responds: bool = False  # See `ActionFinished`.
     inferred: bool = False  # See `ActionFinished`.
 
@@ -295,6 +296,7 @@ class ActionRunner:
         else:
             if request.action is Action.CHECK:
                 self.check_durations_ms[request.tag] = running.took_ms
+            running.command_output = _find_command_output(task)
             self._report_result(request, *_classify_result(task, request, cancelled=cancelled.done()))
 
     async def _wait_until_deadline(
@@ -379,7 +381,14 @@ class ActionRunner:
         more = self._queued_results >= BATCH_THRESHOLD
         # The detail may name a path that is not UTF-8, which neither the journal nor a report could encode.
         detail = _truncate(self._redact(detail)).encode(errors="replace").decode()
-        self._activity.add_result(request.tag, request.action, outcome, why=detail, took_ms=running.took_ms)
+        self._activity.add_result(
+            request.tag,
+            request.action,
+            outcome,
+            why=detail,
+            took_ms=running.took_ms,
+            command_output=running.command_output,
+        )
         if remnants := [is_alive for is_alive in self._remnants.pop(request.tag, ()) if is_alive()]:
             self._remnants[request.tag] = remnants
         kit = self._kits.get(request.tag)
@@ -460,6 +469,13 @@ async def _diagnose(kit: Kit[Any], running: _RunningAction, monitor: HealthMonit
         task.cancel()
     await asyncio.wait([task], timeout=CANCEL_TIMEOUT_S)
     return task.done() and not task.cancelled() and task.result()
+
+
+def _find_command_output(task: asyncio.Task[Check]) -> str:
+    """Return the output of the failed command from which a finished action's exception was raised, or ""."""
+    error = None if task.cancelled() else task.exception()
+    cause = error and error.__cause__
+    return cause.output if isinstance(cause, CommandFailed) else ""
 
 
 def _exception_notes(task: asyncio.Task[Check]) -> list[str]:

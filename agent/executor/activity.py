@@ -1,8 +1,8 @@
 """Records the latest results and the recent output of each resource on this node, for display and diagnosis.
 
 Invariants:
-- The memory per resource is bounded by `MAX_LINES` and `MAX_LINE_LENGTH`, however much a script prints.
-- Secrets are redacted before a line is truncated or stored.
+- The memory per resource is bounded by the limits below, however much a script prints.
+- Secrets are redacted before a line for display is truncated or stored.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from agent.system.text import one_line
 
 MAX_LINES = 50
 MAX_LINE_LENGTH = 300
+MAX_COMMAND_OUTPUT = 32 << 10
 NOT_RUNNING = "not-running"  # The outcome of a failed check of a resource that this node has not started.
 
 
@@ -55,6 +56,8 @@ class ActivityLog:
         ]()  # The latest result of a start or a check, unless it passed.
         self.needs_attention = asyncio.Event()  # Set when a start begins or a problem is recorded.
         self._noteworthy = set[Tag]()
+        # The output of the command that has caused the latest problem. It is unmasked, and never displayed.
+        self.command_outputs = dict[Tag, str]()
 
     def add_start(self, tag: Tag) -> None:
         """Record that a restore or a recovery begins."""
@@ -71,7 +74,9 @@ class ActivityLog:
         self._noteworthy.add(tag)
         self.needs_attention.set()
 
-    def add_result(self, tag: Tag, action: Action, outcome: Outcome, *, why: str, took_ms: int) -> None:
+    def add_result(
+        self, tag: Tag, action: Action, outcome: Outcome, *, why: str, took_ms: int, command_output: str = ""
+    ) -> None:
         """Record the result of an action. `why` must be free of secrets. A cancelled action has no result."""
         if outcome is Outcome.CANCELLED:
             return
@@ -92,8 +97,14 @@ class ActivityLog:
             return
         if outcome is Outcome.OK and not why:
             self.problems.pop(tag, None)
+            self.command_outputs.pop(tag, None)
         else:
             self.problems[tag] = result
+            self.command_outputs[tag] = (
+                command_output[-MAX_COMMAND_OUTPUT:].partition("\n")[2]
+                if len(command_output) > MAX_COMMAND_OUTPUT
+                else command_output
+            )
             self._note(tag)
 
     def add_line(self, tag: Tag, line: str) -> None:
@@ -111,6 +122,13 @@ class ActivityLog:
     def retain(self, tags: Collection[Tag]) -> None:
         """Forget all resources other than `tags`."""
         self._started.intersection_update(tags)
-        for records in (self.checks, self.actions, self._output, self.starts, self.problems):
+        for records in (
+            self.checks,
+            self.actions,
+            self._output,
+            self.starts,
+            self.problems,
+            self.command_outputs,
+        ):
             for tag in records.keys() - tags:
                 del records[tag]

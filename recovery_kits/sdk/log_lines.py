@@ -17,7 +17,7 @@ from enum import IntEnum
 from itertools import islice, takewhile
 
 MAX_LINES = 300
-MAX_GRADED_CHARS = 400
+MAX_GRADED_CHARS = 300
 FINAL_LINES = 5  # Before a crash, an ordinary error counts only among this many last lines.
 SHOWN_CHARS = 100  # A heartbeat carries about this much of the output that a reason quotes.
 _BANNER_LINES = 3  # The details that follow a heading such as "*** FATAL ERROR ***".
@@ -33,8 +33,8 @@ _IDS = re.compile(
 _LABEL = re.compile(r"\s*(?:[\w.-]+: )?\[[\w:]+\]")
 
 _HARMLESS = re.compile(
-    r"^\W*(?:[\w.-]+: )?\W*(?:\w+:)?(?i:warn(?:ing)?|notice|note|info|debug|hint|detail|statement|context)\b"
-    r"|\b(?:WARN(?:ING)?|INFO|DEBUG|HINT|DETAIL|STATEMENT|CONTEXT)\b|level=(?:warn|info|debug)|\w+Warning: "
+    r"^(?:\w[\w.-]*: )?\W*(?:\w+:)?(?i:warn(?:ing)?|notice|note|info|debug|hint|detail|statement|context)\b"
+    r"|\b(?:WARN(?:ING)?|INFO|DEBUG|HINT|DETAIL|STATEMENT|CONTEXT)\b|level=(?:warn|info|debug)|\wWarning: "
 )
 _FATAL = re.compile(
     r"\b(?:FATAL|PANIC|CRITICAL|EMERG|ALERT)\b|(?i:[\[:=](?:emerg|alert|crit|fatal)\b|^(?:fatal|panic)\b)"

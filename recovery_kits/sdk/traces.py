@@ -15,6 +15,8 @@ class Traces(NamedTuple):
     # A command that prints its log. The Unix time from which the log is needed is appended as an argument.
     command: tuple[str, ...] = ()
     out_of_memory: str = ""  # The unit or container whose latest run was killed for lack of memory.
+    killed: str = ""  # The unit whose main process has received SIGKILL.
+    exited_pids: tuple[int, ...] = ()  # The main processes of the units that have failed.
 
 
 class LeavesTraces(ABC):

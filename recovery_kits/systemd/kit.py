@@ -51,7 +51,7 @@ from recovery_kits.systemd.health import (
     check_stopped_wrapper,
     check_without_process,
 )
-from recovery_kits.systemd.unit import QUERY_ERRORS, UnitStatus, explain_failure, query_unit
+from recovery_kits.systemd.unit import QUERY_ERRORS, UnitStatus, describe_traces, explain_failure, query_unit
 from recovery_kits.systemd.validation import load_findings, unit_requirements
 
 _ENABLED = frozenset({"enabled", "enabled-runtime"})
@@ -232,10 +232,7 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload, LeavesTraces):
 
     def traces(self) -> Traces:
         """Return the unit and the services that it wraps."""
-        return Traces(
-            units=tuple(dict.fromkeys([self.parameters.unit, *(unit.name for unit in self._observed)])),
-            out_of_memory=next((unit.name for unit in self._observed if unit.result == "oom-kill"), ""),
-        )
+        return describe_traces(self.parameters.unit, self._observed)
 
     async def validate(self) -> list[Finding]:
         """Check that the unit can be loaded, and that systemd cannot start it on a standby.
@@ -333,7 +330,10 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload, LeavesTraces):
         if failed := [service.name for service in units if service.active == "failed"]:
             await self._systemctl(action, failed, "reset-failed")
         self._restarts.clear()
-        self._observed = [replace(service, result="") for service in units]
+        # The end of the previous run says nothing about this start.
+        self._observed = [
+            replace(service, result="", exited_pid=0, has_received_sigkill=False) for service in units
+        ]
         await timer.prepare_start(unit, self.tools)
         try:
             await self._systemctl(action, [unit.name], verb)

@@ -6,7 +6,7 @@ import asyncio
 import re
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,6 +18,7 @@ from recovery_kits.linux.cgroups import pids_in
 from recovery_kits.sdk.log_lines import MAX_LINES, find_decisive_line
 from recovery_kits.sdk.output import read_output
 from recovery_kits.sdk.results import last_lines
+from recovery_kits.sdk.traces import Traces
 
 QUERY_ERRORS = (CommandFailed, OSError, ValueError)  # The exceptions that `query_unit` raises.
 # The mount points of systemd's cgroup hierarchy on a unified, a hybrid and a legacy host.
@@ -31,7 +32,7 @@ _PROPERTIES = (
     *("ActiveEnterTimestampMonotonic", "ConsistsOf", "Wants", "Requires", *_COMMANDS),
     *("Triggers", "Accept", "InactiveEnterTimestampMonotonic", "ExecMainStatus"),
     *("TimersCalendar", "TimersMonotonic", "Persistent", "RandomizedDelayUSec", "AccuracyUSec"),
-    *("ControlPID", "TimeoutStartUSec", "StateChangeTimestampMonotonic"),
+    *("ControlPID", "TimeoutStartUSec", "StateChangeTimestampMonotonic", "ExecMainPID"),
 )
 _SECONDS = {"y": 31_557_600, "month": 2_629_800, "w": 604_800, "d": 86_400, "h": 3_600, "min": 60, "s": 1}
 _TERMINATED = "143"  # The exit status with which a JVM or a shell answers SIGTERM.
@@ -73,6 +74,8 @@ class UnitStatus:
     control_pid: int = 0  # The process of a running command such as ExecStop, or 0.
     has_extended_start: bool = False  # The running start has used EXTEND_TIMEOUT_USEC.
     reloaded_at_s: float = 0.0  # The monotonic time at which a reload of this run last began or ended, or 0.
+    exited_pid: int = 0  # The main process of the latest run if it has exited, or 0.
+    has_received_sigkill: bool = False  # That process has ended through SIGKILL.
 
     @property
     def stopped(self) -> bool:
@@ -140,16 +143,28 @@ async def query_unit(run: Run, name: str) -> UnitStatus:
         max_delay_s=_seconds(f"{values['RandomizedDelayUSec']} {values['AccuracyUSec']}"),
         control_pid=int(values["ControlPID"] or 0),
         has_extended_start=_has_extended_start(values),
+        exited_pid=int(values["ExecMainPID"] or 0) if values["ExecMainCode"] not in {"", "0"} else 0,
+        has_received_sigkill=(values["ExecMainCode"], values["ExecMainStatus"]) == (_KILLED, "9"),
+    )
+
+
+def describe_traces(name: str, observed: Sequence[UnitStatus]) -> Traces:
+    """Return the traces of the unit `name`, given the latest states of it and of its members."""
+    return Traces(
+        units=tuple(dict.fromkeys([name, *(unit.name for unit in observed)])),
+        out_of_memory=next((unit.name for unit in observed if unit.result == "oom-kill"), ""),
+        killed=next((unit.name for unit in observed if unit.has_received_sigkill), ""),
+        exited_pids=tuple(unit.exited_pid for unit in observed if unit.exited_pid),
     )
 
 
 async def explain_failure(run: Run, unit: UnitStatus, reason: str, *, is_start: bool) -> str:
     """Return the decisive line of the unit's latest run and then `reason`, whose end may be cut.
 
-    Without such a line, the last lines of the run follow `reason`. A run that a signal has killed has none.
+    Without such a line, the last lines of the run follow `reason`. A run that has received SIGKILL has none.
     """
     output = await _read_journal(run, unit, *(() if is_start else (f"--since=-{CRASH_PERIOD_S}s",)))
-    if not unit.main_killed and (line := find_decisive_line(output.split("\n"), is_start=is_start)):
+    if not unit.has_received_sigkill and (line := find_decisive_line(output.split("\n"), is_start=is_start)):
         return f"{line} ({reason}){_format_output(unit, '')}"
     return reason + _format_output(unit, output)
 

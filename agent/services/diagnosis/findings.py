@@ -63,7 +63,8 @@ class Findings:
     responds: bool = False  # That failure is a response, so the application is running.
     expired_target: str = ""  # The target of a health check that has met an expired certificate.
     out_of_memory: str = ""  # The unit or process that was killed for lack of memory.
-    kill: str = ""  # The supervisor's statement that a signal has killed the application.
+    exit: str = ""  # The supervisor's statement about the application's abnormal end.
+    is_killed: bool = False  # That end was a SIGKILL.
     filesystems: list[Filesystem] = field(default_factory=list)
     port_holders: dict[int, PortHolder] = field(default_factory=dict)
 
@@ -93,7 +94,7 @@ def select_cause(findings: Findings) -> Cause | None:
     line = _quote(_find_line(findings))
     answer = _quote(findings.answer)
     facts = list(_list_shown_facts(findings))
-    if not (findings.kill or SPECIFIC_REASON.search(line)):
+    if not (findings.is_killed or SPECIFIC_REASON.search(line)):
         facts += _list_unusable_dependencies(findings)
     if facts:
         id_, values = facts[0]
@@ -103,13 +104,13 @@ def select_cause(findings: Findings) -> Cause | None:
     # A running application also logs errors about its clients' requests.
     if line and not (findings.responds and not _find_line(findings, Grade.DECISIVE)):
         return Cause(id=causes.LOG_LINE, values={"line": line}, evidence=answer)
-    if answer and not findings.kill:
+    if answer and (findings.responds or not findings.exit):
         return Cause(id=causes.CHECK_ANSWER, values={"answer": answer}, evidence=line)
-    return Cause(id=causes.OBSERVED, values={"why": _quote(findings.kill or findings.detail)})
+    return Cause(id=causes.OBSERVED, values={"why": _quote(findings.exit or findings.detail)})
 
 
 def _find_line(findings: Findings, minimum: Grade = Grade.COMPLAINT) -> str:
-    if findings.kill:  # The application had no opportunity to comment.
+    if findings.is_killed and not findings.is_start:  # The application had no opportunity to comment.
         return ""
     lines = findings.lines
     if findings.responds and minimum is Grade.DECISIVE:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -30,6 +31,7 @@ from recovery_kits.sdk.traces import Traces
 
 STEP_TIMEOUT_S = 3.0
 JOURNAL_DELAY_S = 0.2  # The journal needs this long to store the last output of a process.
+LATE_JOURNAL_DELAY_S = 3 * JOURNAL_DELAY_S
 MAX_LINE_CHARS = 2_000
 
 _log = logging.getLogger(__name__)
@@ -44,6 +46,7 @@ class Subject:
     traces: Traces
     dependencies: Collection[Tag]  # They include the resource itself.
     storages: Mapping[Tag, Storage]  # The protected filesystems of all hierarchies.
+    command_output: str = ""  # The end of the output of the kit's command that has failed, not yet masked.
     cgroup: str = ""  # The last components of the path of the resource's own control group.
     pids: Collection[int] = ()
     ports: Sequence[int] = ()  # The ports that the resource is known to listen on.
@@ -67,6 +70,7 @@ class Investigator:
 
     async def complete(self, subject: Subject, findings: Findings) -> None:
         """Add to `findings` what this host shows about the subject."""
+        findings.lines[:0] = self._mask(subject.command_output.split("\n") if subject.command_output else ())
         # The dependencies are measured at once, because a failover unmounts them.
         steps = [self._measure_dependencies(subject, findings)]
         if findings.has_failed:
@@ -89,11 +93,26 @@ class Investigator:
             await _run_steps(subject, [self._read_journal(subject, findings), files])
 
     async def _read_journal(self, subject: Subject, findings: Findings) -> None:
-        if subject.traces.units:
-            journal = await logs.read_journal(self._run, subject.traces.units, subject.period)
-            findings.lines[:0] = self._mask(journal.lines)
-            findings.out_of_memory = journal.out_of_memory or findings.out_of_memory
-            findings.kill = self._redact(journal.kill)
+        traces = subject.traces
+        if not traces.units:
+            return
+        if traces.killed:
+            findings.exit = f"the main process of {traces.killed} was killed by SIGKILL"
+            findings.is_killed = True
+        units = [f"--unit={unit}" for unit in traces.units]
+        journal = await logs.read_journal(self._run, units, _extend(subject.period))
+        if not journal.lines and findings.is_start:  # On a busy host, the journal lags behind.
+            await asyncio.sleep(LATE_JOURNAL_DELAY_S)
+            journal = await logs.read_journal(self._run, units, _extend(subject.period))
+        findings.out_of_memory = journal.out_of_memory or findings.out_of_memory
+        if journal.exit and not findings.is_killed:
+            findings.exit = self._redact(journal.exit)
+            findings.is_killed = journal.is_killed
+        if not journal.lines and traces.exited_pids and not findings.is_killed:
+            # The journal cannot determine the unit of an unprivileged process that has exited at once.
+            processes = [f"_PID={pid}" for pid in traces.exited_pids]
+            journal = await logs.read_journal(self._run, processes, _extend(subject.period))
+        findings.lines[:0] = self._mask(journal.lines)
 
     async def _read_files(self, subject: Subject, findings: Findings, locations: Sequence[Path]) -> None:
         lines = await logs.read_files(self._run, locations, subject.period, subject.traces.units)
@@ -102,7 +121,7 @@ class Investigator:
     async def _read_kernel_log(self, subject: Subject, findings: Findings) -> None:
         if cgroups := subject.traces.units or tuple(filter(None, [subject.cgroup])):
             await asyncio.sleep(JOURNAL_DELAY_S)
-            program = await logs.find_kernel_kill(self._run, cgroups, subject.period)
+            program = await logs.find_kernel_kill(self._run, cgroups, _extend(subject.period))
             findings.out_of_memory = findings.out_of_memory or program
 
     def _add_lines(self, findings: Findings, lines: Sequence[str]) -> None:
@@ -199,6 +218,11 @@ async def _run_steps(subject: Subject, steps: Iterable[Awaitable[None]]) -> None
             _log.debug("%s: a step of the diagnosis has failed: %r", subject.tag, error)
 
     await asyncio.gather(*map(run_step, steps))
+
+
+def _extend(period: logs.Period) -> logs.Period:
+    """Extend a period to the present, because the journal dates an entry when it receives it."""
+    return period._replace(until=max(period.until, time.time()))
 
 
 def _find_covering_mount(path: str, mounts: Sequence[Mount]) -> Mount | None:

@@ -26,7 +26,9 @@ MAX_FILES = 3
 TAIL_BYTES = 64 << 10
 # The MESSAGE_ID with which systemd reports that the kernel has killed a unit's process for lack of memory.
 _OOM_KILL_ID = "fe6faa94e7774663a0da52717891d8ef"
-_FIELDS = "MESSAGE,MESSAGE_ID,UNIT,UNIT_RESULT,EXIT_CODE,EXIT_STATUS"
+_SPAWN_FAILED_ID = "641257651c1b4ec9a8624d7a40a9e1e7"  # systemd could not execute a unit's command.
+_FIELDS = "MESSAGE,MESSAGE_ID,PRIORITY,ERRNO,UNIT,UNIT_RESULT,COMMAND,EXIT_CODE,EXIT_STATUS"
+_NORMAL_ENDINGS = (("exited", "0"), ("exited", "143"), ("killed", "2"), ("killed", "15"))
 _KERNEL_OOM = re.compile(r"task_memcg=(?P<cgroup>[^,]+),task=(?P<task>.*?),pid=")
 _TIME_OF_DAY = re.compile(r"(?<!\d)(\d\d?):(\d\d):(\d\d)(?![\d:])")
 _NOT_ERROR_LOG = re.compile(r"access|slow|audit|\.(?:\d+|gz|xz|zst)$")
@@ -45,24 +47,23 @@ class Period(NamedTuple):
 class Journal(NamedTuple):
     """The journal's entries about some units."""
 
-    lines: list[str]  # The output of the units' processes.
+    lines: list[
+        str
+    ]  # The output of the units' processes, and the errors with which systemd has started them.
     out_of_memory: str = ""  # The unit that was killed for lack of memory.
-    kill: str = ""  # The statement of systemd that a signal has killed a unit's process.
+    exit: str = ""  # The last statement of systemd about a process that has ended abnormally.
+    is_killed: bool = False  # That process has received SIGKILL. `lines` begins afterwards.
 
 
-async def read_journal(run: Run, units: Sequence[str], period: Period) -> Journal:
-    """Return the entries of `units`. Raise CommandFailed or OSError if journalctl fails."""
-    selection = [f"--unit={unit}" for unit in units]
-    return parse_journal(
-        await _run_journalctl(run, period, *selection, "--output=json", f"--output-fields={_FIELDS}")
-    )
+async def read_journal(run: Run, selection: Sequence[str], period: Period) -> Journal:
+    """Return the entries that the arguments `selection` match. May raise CommandFailed or OSError."""
+    options = ("--output=json", f"--output-fields={_FIELDS}")
+    return parse_journal(await _run_journalctl(run, period, *options, *selection))
 
 
 def parse_journal(output: str) -> Journal:
     """Parse the output of `journalctl --output=json`, and skip the entries that are not plain text."""
-    lines = list[str]()
-    out_of_memory = ""
-    kill = ""
+    journal = Journal([])
     for row in output.split("\n"):
         try:
             entry = decode_json(row.encode(errors="replace"), type=dict[str, Any])
@@ -72,13 +73,20 @@ def parse_journal(output: str) -> Journal:
         unit = entry.get("UNIT")  # Only systemd's own entries have this field.
         if not isinstance(text, str):
             continue
+        ending = (entry.get("EXIT_CODE"), entry.get("EXIT_STATUS"))
         if not isinstance(unit, str):
-            lines += text.split("\n")
+            journal.lines.extend(text.split("\n"))
+        elif entry.get("MESSAGE_ID") == _SPAWN_FAILED_ID or (
+            "ERRNO" in entry and entry.get("PRIORITY") == "3"
+        ):
+            journal.lines.append(text)
         elif entry.get("MESSAGE_ID") == _OOM_KILL_ID or entry.get("UNIT_RESULT") == "oom-kill":
-            out_of_memory = unit
-        elif entry.get("EXIT_CODE") == "killed" and entry.get("EXIT_STATUS") == "9":
-            kill = kill or text
-    return Journal(lines[-MAX_LINES:], out_of_memory, kill)
+            journal = journal._replace(out_of_memory=unit)
+        elif ending == ("killed", "9"):
+            journal = journal._replace(lines=[], exit=text, is_killed=True)
+        elif ending[0] and ending not in _NORMAL_ENDINGS and entry.get("COMMAND") != "ExecStop":
+            journal = journal._replace(exit=text, is_killed=False)
+    return journal
 
 
 async def find_kernel_kill(run: Run, cgroups: Collection[str], period: Period) -> str:

@@ -163,14 +163,14 @@ class DiagnosisMonitor:
         if tag not in self._kits():  # A reload has just deleted the resource.
             return
         period = self._find_period(resource, episode, result)
-        subject = self._describe_subject(resource, period)
-        findings = self._list_known(subject, result, has_failed=resource.has_failed)
+        subject = self._describe_subject(resource, period, result)
+        findings = self._list_known(subject, resource, result)
         previous = episode.result
         episode.result = result or previous
         episode.since = period.since
         async with self._slots:
             await self._investigator.complete(subject, findings)
-        cause = select_cause(findings)
+        cause = await asyncio.to_thread(select_cause, findings)  # A long log takes a while to grade.
         known = episode.cause
         if known is not None and _is_still_better(known, cause, findings, result=result, previous=previous):
             cause = known
@@ -200,14 +200,14 @@ class DiagnosisMonitor:
             since = max(since, started) if started < until else since
         return Period(since, until + JOURNAL_DELAY_S)
 
-    def _describe_subject(self, resource: LocalResource, period: Period) -> Subject:
+    def _describe_subject(
+        self, resource: LocalResource, period: Period, result: ActionResult | None
+    ) -> Subject:
         tag = resource.spec.tag
         kits = self._kits()
         kit = kits[tag]
         group = kit.tools.group
-        # An address also depends on the application's filesystems, but does not use them.
-        uses_files = "files" in kit.looks_at or isinstance(kit, LeavesTraces)
-        is_application = uses_files and not (kit.aws_services or resource.spec.is_address)
+        is_application = _is_application(kit, resource)
         ports = [kit.detected_port()] if isinstance(kit, ServesClients) else []
         if (monitor := self._monitor_of(tag)) is not None and not monitor.probe.settings.command:
             ports.append(monitor.probe.settings.endpoint.port)
@@ -219,12 +219,13 @@ class DiagnosisMonitor:
             storages={
                 name: other.storage() for name, other in kits.items() if isinstance(other, ProvidesStorage)
             },
+            command_output=self._activity.command_outputs.get(tag, "") if result and is_application else "",
             cgroup=group.name if isinstance(group, ResourceGroup) else "",
-            pids=tuple(group.processes()) if group is not None else (),
+            pids=tuple(kit.processes()),
             ports=list(filter(None, ports)),
         )
 
-    def _list_known(self, subject: Subject, result: ActionResult | None, *, has_failed: bool) -> Findings:
+    def _list_known(self, subject: Subject, resource: LocalResource, result: ActionResult | None) -> Findings:
         """Return the findings that need no I/O."""
         since = subject.period.since
         findings = Findings(
@@ -232,10 +233,11 @@ class DiagnosisMonitor:
             is_start=result is None
             or result.action in _STARTS
             or self._activity.starts.get(subject.tag, 0) >= since,
-            has_failed=result is None or (has_failed and result.outcome in _FAILURES),
+            has_failed=result is None or (resource.has_failed and result.outcome in _FAILURES),
             out_of_memory=subject.traces.out_of_memory,
         )
-        if not subject.traces.units:  # The output of systemctl only refers to the journal.
+        # The output of systemctl only refers to the journal.
+        if not subject.traces.units and _is_application(self._kits()[subject.tag], resource):
             findings.lines = [line.text for line in self._activity.output(subject.tag) if line.time >= since]
         monitor = self._monitor_of(subject.tag)
         if monitor is not None and (problem := monitor.probe.last_problem) and problem.time >= since:
@@ -244,6 +246,16 @@ class DiagnosisMonitor:
             findings.answer = f"{target}: {self._redact(problem.why)}"
             findings.responds = problem.is_response
         return findings
+
+
+def _is_application(kit: Kit[Any], resource: LocalResource) -> bool:
+    """Return whether a resource runs a program that has its own output and uses its dependencies' files.
+
+    An address or a route also depends on the application's filesystems, but does not write to them.
+    """
+    uses_files = "files" in kit.looks_at or isinstance(kit, LeavesTraces)
+    is_storage = resource.spec.replicated or isinstance(kit, ProvidesStorage)
+    return uses_files and not (is_storage or kit.aws_services or resource.spec.is_address)
 
 
 def _is_still_better(

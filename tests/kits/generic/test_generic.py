@@ -165,6 +165,13 @@ def test_error_is_one_line_with_last_lines_of_output(engine: ScriptedApplication
     assert check.why == f"{script} exited with code 1: 97; 98; 99; 100; disk full"
 
 
+def test_error_begins_with_decisive_line_of_long_output(engine: ScriptedApplication, tmp_path: Path) -> None:
+    script = write_script(tmp_path / "talks", "#!/bin/sh\necho FATAL: no licence\nseq 9\nexit 1\n")
+    with pytest.raises(KitError) as raised:
+        asyncio.run(engine.kit(restore=script).restore())
+    assert raised.value.reason == f"FATAL: no licence ({script} exited with code 1: 5; 6; 7; 8; 9)"
+
+
 def test_daemon_holding_stdout_does_not_block_restore(engine: ScriptedApplication, tmp_path: Path) -> None:
     note = tmp_path / "pid"
     start = write_script(tmp_path / "start", f"#!/bin/sh\nsleep 600 &\necho $! > {note}\n")

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -121,6 +122,25 @@ def test_check_maps_unit_state_to_health(active: str, sub: str, health: Health) 
 def test_check_of_failed_unit_suggests_journalctl() -> None:
     check = asyncio.run(kit(FakeSystemctl("failed", sub="failed")).quick_check())
     assert check.why.endswith(f"; for details, run `journalctl -u {UNIT}`")
+
+
+@pytest.mark.parametrize(
+    ("status", "is_explained"), [("1\nExecMainCode=1", True), ("9\nExecMainCode=2", False)]
+)
+def test_failure_begins_with_first_error_unless_unit_was_killed(status: str, is_explained: bool) -> None:
+    systemctl = FakeSystemctl("inactive", result="exit-code")
+    systemctl.dies_at_once = True
+
+    async def run(*argv: str, **options: Any) -> str:
+        if argv[0] == "journalctl":
+            return "starting\nFATAL: no licence\n" + "shutting down\n" * 9
+        return await systemctl(*argv, **options) + f"InvocationID=1\nExecMainStatus={status}\n"
+
+    resource = kit(run)
+    with pytest.raises(KitError) as raised:
+        asyncio.run(resource.restore())
+    assert raised.value.reason.startswith("FATAL: no licence (systemctl start succeeded") is is_explained
+    assert resource.traces().killed == ("" if is_explained else UNIT)
 
 
 def test_restore_resets_previously_failed_unit() -> None:

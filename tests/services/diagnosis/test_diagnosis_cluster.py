@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import ssl
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -16,7 +17,7 @@ from agent.executor.probe import Probe, Symptom
 from agent.runtime.agent import Agent
 from agent.services.diagnosis import monitor
 from agent.services.space import gauge
-from recovery_kits.contract import Check, Storage
+from recovery_kits.contract import Check, CommandFailed, Storage
 from recovery_kits.filesystem.mounts import Mount
 from recovery_kits.sdk.traces import Traces
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, resource_toml, simulate
@@ -187,4 +188,94 @@ def test_waiting_start_shows_answer_of_its_check(
         await cluster.until(lambda: not list_causes(cluster, "b"), 5)
 
     monkeypatch.setattr(Probe, "_connect", connect)
+    simulate(scenario)
+
+
+def test_start_that_times_out_reports_answer_of_its_check_first(
+    application: Application, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def connect(probe: Probe) -> Check:
+        is_well = current_process().host.name == "a"
+        return Check.ok() if is_well else probe._fail("the status is 404", Symptom.ERROR)
+
+    async def scenario(cluster: VirtualCluster) -> None:
+        check = 'health-check = { port = 80, path = "/" }\ntimeouts = { restore = "10s" }\n'
+        await cluster.start(cluster_toml() + WEB + check)
+        cluster["a"].power_off()
+        await cluster.until(lambda: cluster["b"].notices("resource-failed"))
+        why = cluster["b"].agent.activity.problems["web"].why
+        assert why.startswith("the health check of http://127.0.0.1:80/ failed: the status is 404")
+
+    monkeypatch.setattr(Probe, "_connect", connect)
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(
+    ("code", "expected"), [(10, [("a", "web", "certificate-expired", "http://127.0.0.1:80/")]), (62, [])]
+)
+def test_inconclusive_check_has_cause_only_if_certificate_has_expired(
+    application: Application, monkeypatch: pytest.MonkeyPatch, code: int, expected: list[tuple[str, ...]]
+) -> None:
+    error = ssl.SSLCertVerificationError()
+    error.verify_code = code
+    error.verify_message = "it is invalid"
+    errors = list[Exception]()
+
+    async def connect(_probe: Probe) -> Check:
+        if errors:
+            raise errors[0].with_traceback(None)
+        return Check.ok()
+
+    async def scenario(cluster: VirtualCluster) -> None:
+        await cluster.start(cluster_toml() + WEB + 'health-check = { port = 80, path = "/" }\n')
+        errors.append(error)
+        await asyncio.sleep(30)
+        assert list_causes(cluster, "b") == expected
+        errors.clear()
+        await cluster.until(lambda: not list_causes(cluster, "b"), 30)
+
+    monkeypatch.setattr(Probe, "_connect", connect)
+    simulate(scenario)
+
+
+def test_output_of_command_that_precedes_start_is_quoted(
+    application: Application, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    restore = VirtualKit.restore
+
+    async def test_settings_first(kit: VirtualKit) -> None:
+        if kit.parameters.id in current_process().host.broken:
+            raise kit.error("restore", "it has failed") from CommandFailed(
+                ["web", "-t"], 1, f"{TYPO}\nfailed"
+            )
+        await restore(kit)
+
+    async def scenario(cluster: VirtualCluster) -> None:
+        await cluster.start(cluster_toml() + WEB)
+        await fail_over(cluster)
+        assert list_causes(cluster, "b") == [("a", "web", "log-line", TYPO)]
+
+    monkeypatch.setattr(VirtualKit, "restore", test_settings_first)
+    simulate(scenario)
+
+
+def test_resource_that_calls_aws_is_not_blamed_on_full_disk_or_its_own_log(
+    application: Application, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    restore = VirtualKit.restore
+
+    async def log_first(kit: VirtualKit) -> None:
+        kit.tools.log("ERROR: cannot read the cache")
+        await restore(kit)
+
+    async def scenario(cluster: VirtualCluster) -> None:
+        await cluster.start(cluster_toml() + WEB)
+        application.free_mib = 0
+        for node in "ab":
+            cluster[node].agent.kits["web"].aws_services = ("ec2",)
+        await fail_over(cluster)
+        assert list_causes(cluster, "b") == [("a", "web", "observed", "web is broken on a")]
+
+    monkeypatch.setattr(VirtualKit, "restore", log_first)
+    monkeypatch.setattr(monitor, "LeavesTraces", _KitWithId("Unit", (), {"id": "none"}))
     simulate(scenario)

@@ -61,8 +61,11 @@ def disk(free_mib: int = 500, free_inodes: int = 900, **fields: Any) -> Filesyst
         ),
         ({"lines": [READ_ONLY], "filesystems": [disk(is_read_only=True)]}, "read-only"),
         ({"lines": [READ_ONLY], "filesystems": [disk()]}, "log-line"),
-        ({"lines": [TYPO], "out_of_memory": "web.service", "kill": "killed"}, "out-of-memory"),
-        ({"lines": [TYPO], "kill": "killed", "answer": "refused", "filesystems": [disk(0)]}, "observed"),
+        (
+            {"lines": [TYPO], "out_of_memory": "web.service", "exit": "killed", "is_killed": True},
+            "out-of-memory",
+        ),
+        ({"exit": "killed", "is_killed": True, "answer": "refused", "filesystems": [disk(0)]}, "observed"),
         ({"expired_target": "https://web/", "has_failed": False}, "certificate-expired"),
         ({"lines": [TYPO], "answer": "refused"}, "log-line"),
         ({"lines": ["ERROR: a bad request"], "answer": "404", "responds": True}, "check-answer"),
@@ -93,6 +96,7 @@ def investigate(
     monkeypatch.setattr(gauge, "TIMEOUT_S", 600)
     monkeypatch.setattr(investigation, "STEP_TIMEOUT_S", 600)
     monkeypatch.setattr(investigation, "JOURNAL_DELAY_S", 0)
+    monkeypatch.setattr(investigation, "LATE_JOURNAL_DELAY_S", 0)
     findings = Findings(detail="it has failed", is_start=True)
     cluster: Any = SimpleNamespace(local_resource=lambda _tag: None)
     investigator = Investigator(
@@ -134,6 +138,30 @@ def test_kill_for_lack_of_memory_must_concern_unit(monkeypatch: pytest.MonkeyPat
     kernel = "oom-kill:constraint=CONSTRAINT_NONE,task_memcg=/system.slice/{}.service,task=java,pid=7,uid=0"
     assert investigate(monkeypatch, kernel=kernel.format("web")) == ("out-of-memory", {"unit": "java"})
     assert investigate(monkeypatch, kernel=kernel.format("other-web"))[0] == "observed"
+
+
+def test_error_of_systemd_itself_is_quoted(monkeypatch: pytest.MonkeyPatch) -> None:
+    text = "web.service: Failed at step USER spawning /bin/web: No such process"
+    spawn = {"MESSAGE": text, "UNIT": "web.service", "ERRNO": "3", "PRIORITY": "3"}
+    ending = {
+        "MESSAGE": "Main process exited",
+        "UNIT": "web.service",
+        "EXIT_CODE": "exited",
+        "EXIT_STATUS": "217",
+    }
+    assert investigate(monkeypatch, spawn, ending) == ("log-line", {"line": text})
+    assert investigate(monkeypatch, ending) == ("observed", {"why": "Main process exited"})
+
+
+def test_line_before_kill_is_not_its_cause(monkeypatch: pytest.MonkeyPatch) -> None:
+    kill = {"MESSAGE": "Killed", "UNIT": "web.service", "EXIT_CODE": "killed", "EXIT_STATUS": "9"}
+    assert investigate(monkeypatch, {"MESSAGE": TYPO}, kill) == ("observed", {"why": "Killed"})
+    assert investigate(monkeypatch, kill, {"MESSAGE": TYPO}) == ("log-line", {"line": TYPO})
+
+
+def test_output_of_failed_command_is_searched(monkeypatch: pytest.MonkeyPatch) -> None:
+    output = f"{TYPO} hunter22\nFATAL: the settings contain errors\n"
+    assert investigate(monkeypatch, command_output=output) == ("log-line", {"line": f"{TYPO} (hidden)"})
 
 
 def test_port_is_taken_only_if_foreign_process_holds_it(monkeypatch: pytest.MonkeyPatch) -> None:
