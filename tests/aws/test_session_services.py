@@ -126,3 +126,15 @@ def test_client_created_after_caller_timeout_is_reused(
     with closing(AwsSession(REGION)) as session:
         runner.run(scene(session))
     assert loads == ["dynamodb"]
+
+
+def test_denied_call_stays_in_the_access_log_until_aws_answers_it(
+    runner: asyncio.Runner, aws_server: AwsServer, session: AwsSession
+) -> None:
+    aws_server.control.set_faults(Rule(fault="error", status=400, code="AccessDeniedException"))
+    error = expect_error(runner, session, "dynamodb")
+    (failure,) = session.access_log.list_failures()
+    assert (failure.kind, failure.operation, failure.code) == ("aws-denied", error.operation, error.code)
+    aws_server.control.set_faults(Rule(fault="error", status=400, code="ResourceNotFoundException"))
+    expect_error(runner, session, "dynamodb")
+    assert session.access_log.list_failures() == []
