@@ -67,7 +67,8 @@ def explain_stalls(symptoms: Symptoms) -> None:
 
 
 def explain_client_paths(symptoms: Symptoms) -> None:
-    """Add a fault for each running hierarchy that does not answer at one of its addresses."""
+    """Add a fault for the running hierarchies whose addresses fail the same nodes in the same way."""
+    alike = dict[str, Fault]()
     for view in symptoms.hierarchies:
         headline = headline_of(view)
         if not symptoms.has_headline(view) or headline.id != "no-answer":
@@ -84,12 +85,16 @@ def explain_client_paths(symptoms: Symptoms) -> None:
             nodes=nodes,
             why=failed.why,
         )
-        advice = first_advice(view, "repair-client-path")
-        fault = symptoms.add_fault("client-path", cause, advice, [view.owner or ""])
         is_needed = interrupts_service(view.resources, [failed.tag])
-        fault.effect = finding("unreachable", names=[view.name]) if is_needed else None
+        key = str((view.owner, nodes, failed.why, is_needed))
+        if key not in alike:
+            advice = first_advice(view, "repair-client-path")
+            alike[key] = symptoms.add_fault("client-path", cause, advice, [view.owner or ""])
+        fault = alike[key]
         fault.tags.append(failed.tag)
-        symptoms.claim_headline(fault, view)
+        symptoms.claim_headline(fault, view, show=bool(fault.headlines))
+        if is_needed:
+            fault.effect = finding("unreachable", names=[item.name for item in fault.headlines])
         pending = symptoms.find_problems("client-path-pending")
         symptoms.claim_problems(fault, [item for item in pending if item.values["address"] == failed.address])
 

@@ -273,7 +273,7 @@ def test_one_fault_is_one_entry_with_its_cause_and_advice(name: str) -> None:
 @pytest.mark.parametrize("name", CASES)
 def test_status_with_one_fault_begins_with_it_and_stays_short(name: str) -> None:
     case = CASES[name]
-    is_shared = "lost" in name or bool(case.evidence.conditions)
+    is_shared = "lost" in name or name == "firewall" or bool(case.evidence.conditions)
     large = in_large_cluster(case.report, case.report.hierarchies[0] if is_shared else hierarchy())
     first, second, *_ = printed(case.report, case.evidence).splitlines()
     assert case.sentence in first
