@@ -91,7 +91,7 @@ class DiagnosisMonitor:
             group.create_task(self._share())
             while True:
                 self._activity.needs_attention.clear()
-                for tag in self._activity.take_noteworthy():
+                for tag in sorted(self._activity.take_noteworthy()):
                     self._episodes.setdefault(tag, _Episode())
                 for tag, episode in list(self._episodes.items()):
                     self._advance(group, tag, episode)
