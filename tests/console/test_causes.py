@@ -96,6 +96,7 @@ def test_retries_on_two_nodes_are_one_folded_entry(node: Node, browser: Any, mon
     page = window.page
     window.wait_for("6 times since")
     assert page.locator(".events li").count() == 1
+    assert f"{TAG} failed on db-01 and db-02." in page.inner_text(".events")
     assert ERROR not in page.inner_text("main")
     assert RETRY.command not in page.inner_text("main")
     page.click(".events summary")
@@ -118,8 +119,11 @@ def test_second_fault_has_its_own_entry_and_advice(node: Node, browser: Any, mon
     window.page.close()
 
 
-def test_fault_of_the_cluster_heads_a_hierarchy_that_serves(node: Node, browser: Any, monkeypatch) -> None:
-    report(node, monkeypatch, CASES["the other node is lost"].report, NODE_LOST)
+@pytest.mark.parametrize("pools", [[], ["workers"]])
+def test_fault_of_cluster_or_pool_heads_a_hierarchy_that_serves(
+    node: Node, browser: Any, monkeypatch, pools: list[str]
+) -> None:
+    report(node, monkeypatch, CASES["the other node is lost"].report, replace(NODE_LOST, services=pools))
     window = ConsolePage(browser, node, locale="en-GB")
     assert window.page.text_content("#headline") == "db-03 is lost"
     assert "groupware is in service on db-01." in window.page.inner_text(".why")

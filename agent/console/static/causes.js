@@ -4,15 +4,17 @@ import { catalogue, t, verdictText } from "./words.js";
 /** Return the entries, worst first. An older agent reports none, and a guest receives none. */
 export const causes = (status) => status.health?.causes ?? [];
 
+const isHierarchy = (status, service) => status.hierarchies.some(({ name }) => name === service);
+
 /** Return the entry that heads the Overview of `hierarchy`, which may be undefined.
- * A fault of the whole cluster qualifies only while the hierarchy has no more urgent news, such as a move. */
+ * A fault of the whole cluster or of a managed pool qualifies only while the hierarchy has no more urgent news, such as a move. */
 export function leadingCause(status, hierarchy) {
   const isQuiet = !hierarchy || ["ok", "warning"].includes(hierarchy.verdict.tone);
-  return causes(status).find(({ services }) => (services.length ? services.includes(hierarchy?.name) : isQuiet));
+  return causes(status).find(({ services }) => (services.some((service) => isHierarchy(status, service)) ? services.includes(hierarchy.name) : isQuiet));
 }
 
 /** Return the name of the hierarchy with the worst fault, or undefined. */
-export const worstHierarchy = (status) => causes(status).flatMap(({ services }) => services).find((service) => status.hierarchies.some(({ name }) => name === service));
+export const worstHierarchy = (status) => causes(status).flatMap(({ services }) => services).find((service) => isHierarchy(status, service));
 
 /** Return a statement as a clause, without a final full stop. A frame from a newer agent is left out. */
 function statementText(statement) {

@@ -26,7 +26,8 @@ function reasons(why) {
 
 /** Return the sentences beneath a cause: the state of the hierarchy unless the headline has it, the consequences, and the remaining reasons. */
 function consequences(status, hierarchy, entry) {
-  const hasState = !hierarchy || entry.state === "down" || [entry.effect, entry.cause].some((statement) => statement?.section === "headline");
+  const isOwn = entry.services.includes(hierarchy?.name);
+  const hasState = !hierarchy || (isOwn && (entry.state === "down" || entry.effect?.values.owner || [entry.effect, entry.cause].some((statement) => statement?.section === "headline")));
   const state = !hasState && t("sentence", { text: summary(status, hierarchy).title });
   return [...new Set([state, ...consequenceTexts(entry), hierarchy && reasons(otherReasons(status, hierarchy))])].filter(Boolean);
 }
@@ -95,7 +96,7 @@ function Fault({ model, hierarchy, entry }) {
   const sentences = consequences(status, hierarchy, entry);
   return html`<div class="fault"><h1 id="headline" class=${text.length > LONG_HEADLINE ? "long" : ""}>${shape(TONE_SHAPES[causeTone(status, entry)])}${noBreak(text)}</h1>
     <${Remedy} model=${model} hierarchy=${hierarchy} entry=${entry} /><${CommandResult} model=${model} />
-    <ul class="why">${sentences.map((sentence) => html`<li key=${sentence}>${noBreak(sentence)}</li>`)}${since && html`<li class="nb">(${t("since", { time: moment(since, model.live.now()) })})</li>`}</ul></div>`;
+    <ul class="why">${sentences.map((sentence) => html`<li key=${sentence}>${noBreak(sentence)}</li>`)}${since && html`<li>${t("sentence", { text: capitalize(t("since", { time: moment(since, model.live.now()) })) })}</li>`}</ul></div>`;
 }
 
 function Verdict({ model, hierarchy, history, lead }) {
@@ -185,5 +186,5 @@ export function Overview({ model }) {
     <div class=${layout}><${Verdict} model=${model} hierarchy=${hierarchy} history=${history} lead=${lead} /><${Advice} model=${model} hierarchy=${hierarchy} /></div>
     <${Strip} model=${model} hierarchy=${hierarchy} history=${history} />
     <div class="pair body"><div><${ResourceMatrix} model=${model} hierarchy=${hierarchy} /></div>
-    <div class="right">${last && html`<${Timeline} timeline=${last} />`}<${Events} model=${model} events=${model.events} limit=${period ? 30 : 9} period=${period} explained=${!period && lead?.state === "down" ? lead.services : []} /></div></div>`;
+    <div class="right">${last && html`<${Timeline} timeline=${last} />`}<${Events} model=${model} events=${model.events} limit=${period ? 30 : 9} period=${period} isBrief=${Boolean(lead) && !period} /></div></div>`;
 }

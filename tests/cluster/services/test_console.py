@@ -5,6 +5,7 @@ page.
 from __future__ import annotations
 
 import json
+import re
 import signal
 import subprocess
 import time
@@ -37,6 +38,13 @@ def duration_s(action: Callable[[], object]) -> float:
     return time.monotonic() - began
 
 
+def find_owner(page: Any, node: str) -> Any:
+    """Return a locator for the statement that the service runs on `node`, with or without a standby."""
+    return (
+        page.locator(".verdict").get_by_text(re.compile(f"{HIERARCHY} (is in service|runs) on {node}")).first
+    )
+
+
 def test_console_switchover_matches_plan_and_page_survives_node_loss(
     cluster: Cluster,
     consoles: dict[str, subprocess.Popen[bytes]],
@@ -48,13 +56,13 @@ def test_console_switchover_matches_plan_and_page_survives_node_loss(
     cluster.kage("db-02", "drill", "in-service", HIERARCHY, "--back", "--yes")
     with launch_browser() as browser:
         page = open_page(browser, f"{url}#{token}")
-        page.get_by_role("heading", name=f"{HIERARCHY} is in service on db-01").wait_for()
+        find_owner(page, "db-01").wait_for()
         since = cluster.status("db-02").time
         with page.expect_response("**/v1/plan") as answer:
             page.get_by_text("Switch over to db-02…").click()
         (planned,) = answer.value.json()["hierarchies"]
         page.get_by_text("Switch over to db-02 now").click()
-        page.get_by_role("heading", name=f"{HIERARCHY} is in service on db-02").wait_for()
+        find_owner(page, "db-02").wait_for()
         (known,) = cluster.api("db-02").availability(HistoryQuery(since=since)).hierarchies
         measured_ms = 1_000 * known.planned_s
         print(f"planned {planned['out_ms']} ms, measured {measured_ms:.0f} ms")
@@ -64,9 +72,8 @@ def test_console_switchover_matches_plan_and_page_survives_node_loss(
         cluster.wait_eligible("db-01")
         consoles["db-02"].send_signal(signal.SIGSTOP)  # Connections hang, as they would with a dead host.
         cluster.power_off("db-02")
-        heading = page.get_by_role("heading", name=f"{HIERARCHY} is in service on db-01")
-        late_s = duration_s(heading.wait_for)
-        print(f"the headline is right {late_s:.1f} s after a power cut; dead_after is {GRANT_MS} ms")
+        late_s = duration_s(find_owner(page, "db-01").wait_for)
+        print(f"the page is right {late_s:.1f} s after a power cut; dead_after is {GRANT_MS} ms")
         page.get_by_text("Live from db-01").wait_for()
 
 

@@ -38,7 +38,7 @@ RESYNC_SETTINGS = {
 }
 # Returns whether the page is live, and shows the text without scrolling.
 IS_ON_FIRST_SCREEN = """text => !document.body.classList.contains("stale")
-    && [...document.querySelectorAll(".verdict :is(h1, p, dt, dd), .todo :is(li, p, code)")]
+    && [...document.querySelectorAll(".verdict :is(h1, p, li, code, dt, dd), .todo :is(li, p, code)")]
         .some((box) => box.textContent.includes(text) && box.getBoundingClientRect().bottom <= innerHeight)"""
 
 
@@ -113,7 +113,7 @@ def test_first_screen_explains_path_down_arbiter_outage_and_node_loss(cluster: C
         cluster.wait_settled("db-01")
         cluster.power_off("db-01")
         shared = [
-            english("headline.in-service", node="db-02"),
+            english("finding.runs-alone", name=HIERARCHY, owner="db-02"),
             english("finding.nodes-lost", nodes="db-01"),
             english("advice.start-node", node="db-01"),
         ]
