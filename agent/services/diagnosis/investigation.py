@@ -139,7 +139,7 @@ class Investigator:
         mounts = await self._gauge.list_mounts() if storages else []
 
         async def measure(tag: Tag, mount: Mount) -> None:
-            shown = _find_whole_mount(mount, mounts).mount_point
+            shown = _name_filesystem(mount, mounts, subject)
             filesystem = Filesystem(path=shown, is_dependency=True, is_read_only=mount.read_only)
             if mount.read_only:
                 filesystem = replace(filesystem, path=mount.mount_point)
@@ -176,7 +176,7 @@ class Investigator:
             space = await self._gauge.measure_protected(point, partial(self._are_in_service, users))
             findings.filesystems.append(
                 Filesystem(
-                    path=point if mount.read_only else _find_whole_mount(mount, mounts).mount_point,
+                    path=point if mount.read_only else _name_filesystem(mount, mounts, subject),
                     is_dependency=False,
                     is_named=bool(named),
                     is_read_only=mount.read_only,
@@ -230,7 +230,9 @@ def _find_covering_mount(path: str, mounts: Sequence[Mount]) -> Mount | None:
     return max(covering, key=lambda mount: len(mount.mount_point), default=None)
 
 
-def _find_whole_mount(mount: Mount, mounts: Sequence[Mount]) -> Mount:
-    """Return the mount that shows most of the same filesystem, which is its name for the operator."""
+def _name_filesystem(mount: Mount, mounts: Sequence[Mount], subject: Subject) -> str:
+    """Return the protected mount point that shows most of the same filesystem, as the free space does."""
+    roots = {str(storage.root) for storage in subject.storages.values()}
     same = [other for other in mounts if other.device_number == mount.device_number]
-    return min([mount, *same], key=lambda other: len(other.root))
+    protected = [other for other in same if other.mount_point in roots]
+    return min(protected or [mount, *same], key=lambda other: len(other.root)).mount_point

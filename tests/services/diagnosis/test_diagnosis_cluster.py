@@ -67,9 +67,12 @@ def application(monkeypatch: pytest.MonkeyPatch) -> Application:
     application = Application()
 
     def read_mounts() -> list[Mount]:
+        other = Mount("1:1", "/", "/mnt/other", read_only=False, type="xfs", source="/dev/data")
         is_mounted = "app-db" in current_process().host.running
         return (
-            [Mount("1:1", "/", DATA, read_only=False, type="xfs", source="/dev/data")] if is_mounted else []
+            [other, Mount("1:1", "/app", DATA, read_only=False, type="xfs", source="/dev/data")]
+            if is_mounted
+            else []
         )
 
     monkeypatch.setattr(gauge, "read_mounts", read_mounts)
