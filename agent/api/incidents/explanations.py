@@ -15,7 +15,7 @@ from typing import Any
 from agent.api.analysis.cause_text import statement_text
 from agent.api.analysis.lookup import find_hierarchy, find_label
 from agent.api.analysis.resource_causes import describe_diagnosis
-from agent.api.analysis.verdict import advice_text
+from agent.api.analysis.verdict import absent_node_advice, advice_text
 from agent.api.incidents.faults import FaultKind, classify
 from agent.api.incidents.observations import describe_failure
 from agent.api.incidents.sentences import translate
@@ -81,9 +81,8 @@ class Explainer:
         if why["id"] in {"incident-overrun", "incident-confirming"}:
             return {**why, "why": self.explain(why["why"])}
         entry = self._find_entry(why)
-        # A page is read minutes later, when the advice to wait may no longer be true.
-        if entry is not None and self._advice is None and entry.advice and entry.advice.id != "wait":
-            self._advice = entry.advice
+        if entry is not None and self._advice is None:
+            self._advice = self._find_advice(entry)
         if entry is not None and entry.kind not in _QUOTING_KINDS and not classify(why) & _SELF_EXPLANATORY:
             return translate(_render(entry.cause))
         return self.describe_resource(why)
@@ -104,6 +103,13 @@ class Explainer:
         if why["id"] == "about":
             return Phrase({**why, "what": {**why["what"], "tag": label}})
         return Phrase({**why, "tag": label})
+
+    def _find_advice(self, entry: CauseEntry) -> Advice | None:
+        """Return the action for a page, which is read minutes later, when it may be wrong to wait."""
+        if entry.advice is None or entry.advice.id != "wait":
+            return entry.advice
+        absent = (node for node in self._status.nodes if node.name in entry.nodes and node.standing == "lost")
+        return next((absent_node_advice(self._status, node) for node in absent), None)
 
     def _find_entry(self, why: Mapping[str, Any]) -> CauseEntry | None:
         listed = self._status.health.causes if self._status.health is not None else []
