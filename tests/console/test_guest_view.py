@@ -17,6 +17,7 @@ from starlette.routing import Route
 from agent import i18n
 from agent.api import reports
 from agent.api.analysis.health import with_health
+from agent.api.incidents import sentences
 from agent.api.reports.balancers import PoolReport
 from agent.api.reports.mirrors import MirrorReport
 from agent.api.reports.topology import TopologyReport
@@ -151,6 +152,14 @@ def test_path_and_use_of_filesystem_are_hidden_in_event_and_incident(phrase: Phr
         shown = as_guest({"text": i18n.in_english(sent), "phrase": sent})
         assert not re.search(f"{MARKER}|12|97", str(shown))
         assert i18n.texts("ja").render(shown["phrase"], "unreadable") != "unreadable"
+
+
+def test_cause_and_advice_of_incident_are_hidden_in_every_language() -> None:
+    cause = sentences.translate(lambda language: f"{MARKER} in {language}")
+    phrase = sentences.compose_page(lambda why: message("incident-down", name="app", why=why), cause, cause)
+    shown = as_guest({"text": i18n.in_english(phrase), "phrase": phrase})
+    assert shown["text"].startswith("app ")
+    assert MARKER not in str(shown)
 
 
 def test_condition_about_free_space_is_withheld() -> None:

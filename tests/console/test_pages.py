@@ -267,7 +267,7 @@ def test_overview_shows_outage_while_all_backends_are_down(node: Node, browser: 
     node.agent.details["db-01"] = kit_details(pool="shop", members=[{"name": FIRST, "state": "down"}])
     window.page.wait_for_selector("body.tone-down")
     headline = window.page.text_content("#headline")
-    assert all(word in headline for word in ("shop", "down", "backend"))
+    assert english("finding.no-backends", pool="shop") in headline
     assert headline in window.page.title()
     assert "kage pools" in window.page.inner_text("#remedy")
     assert english("page.nothing") not in window.page.inner_text(".todo")
