@@ -4,6 +4,7 @@ import { causes, isExplained, leadingCause } from "./causes.js";
 import { Command, noBreak } from "./dialog.js";
 import { alarms, detailsCommand, problems } from "./health.js";
 import { TONE_SHAPES, shape } from "./shapes.js";
+import { sh } from "./shell.js";
 import { spaceAdvice } from "./space.js";
 import { Tasks, pendingTasks } from "./tasks.js";
 import { moment, t, verdictText } from "./words.js";
@@ -13,7 +14,7 @@ const BACKEND_ADVICE = new Set(["start-backends", "repair-backends"]);
 
 /** Return the buttons that carry out `advice` for `hierarchy`, as [label, API path, request body]. Advice for another hierarchy has none. */
 function adviceActions(hierarchy, advice) {
-  const failed = hierarchy.resources.find(({ tag }) => advice.command === `kage recover ${tag}`); // Each kind of cause has its own advice to retry.
+  const failed = hierarchy.resources.find(({ tag }) => advice.command === sh`kage recover ${tag}`); // Each kind of cause has its own advice to retry.
   if (failed && advice.id !== "stop-it") return [[t("again", { tag: failed.tag }), `/v1/resources/${encodeURIComponent(failed.tag)}/recover`, {}]];
   const path = `/v1/hierarchies/${encodeURIComponent(hierarchy.name)}`;
   switch (hierarchy.verdict.advice.find(({ id, command }) => id === advice.id && command === advice.command)?.id) {

@@ -39,7 +39,7 @@ export const CommandResult = ({ model }) => model.result && html`<p class="said"
 function errors(status, hierarchy) {
   const failed = [...hierarchy.resources].reverse().filter(({ tag }) => !isExplained(status, "tags", tag)).flatMap(({ tag, nodes }) => Object.entries(nodes)
     .filter(([, { state, why }]) => state === "OSF" && why).map(([node, { why }]) => `${t("on-node", { tag, node })}${t("colon")}${why}`));
-  return [headlineProblem(status, hierarchy)?.values.error, ...failed].filter(Boolean).slice(0, MAX_ERRORS);
+  return [!leadingCause(status, hierarchy) && headlineProblem(status, hierarchy)?.values.error, ...failed].filter(Boolean).slice(0, MAX_ERRORS);
 }
 
 /** Return a text for each client path that has a fault, and one for each unverified address and each local port. */
