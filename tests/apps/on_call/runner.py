@@ -136,6 +136,8 @@ def _cure(cluster: Cluster, fault: Fault, advice: Advice | None) -> Cure:
     if advice and not advice.is_inspection:
         has_failed = cluster.run_advice(node, advice.command).code
         return "failed" if has_failed or not cluster.becomes_healthy() else "cured"
+    if not fault.repair:  # Only a command can end this fault.
+        return "failed"
     if not eventually(cluster.serves_client, CURE_TIMEOUT_S, 2):
         return "not served"
     return "inspection" if advice else "no command"
