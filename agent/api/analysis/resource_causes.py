@@ -169,7 +169,11 @@ def _add_fault(symptoms: Symptoms, group: Sequence[Cause], views: dict[str, Hier
     alike = [found for found in group if _identify(found) == _identify(lead)]
     nodes = sorted({found.nodes[0] for found in alike if lead.is_fact or found.tag == lead.tag})
     cause = describe_diagnosis(lead, view, nodes)
-    fault = symptoms.add_fault(lead.id, cause, _advise(symptoms.status, view, alike, nodes), nodes)
+    advice = _advise(symptoms.status, view, alike, nodes)
+    if advice.id == "make-room" and all(_has_room_again(symptoms.status, found) for found in alike):
+        cause = replace(cause, id="was-full")
+        advice = replace(advice, id="has-room")
+    fault = symptoms.add_fault(lead.id, cause, advice, nodes)
     if lead.is_fact:
         fault.add_consequence(_describe_evidence(lead, view, nodes))
     for found in group:
@@ -188,6 +192,17 @@ def _add_fault(symptoms: Symptoms, group: Sequence[Cause], views: dict[str, Hier
         fault.effect = finding("impaired", name=view.name, label=find_label(view, lead.tag))
     elif names and lead.id == causes.CHECK_ANSWER:  # The application runs, but gives wrong answers.
         fault.effect = finding("not-serving", names=names)
+
+
+def _has_room_again(status: StatusReport, cause: Cause) -> bool:
+    """Return whether a measurement after the failure shows that its filesystem is no longer low."""
+    return any(
+        item.path == cause.values["path"]
+        and (item.hierarchy == cause.hierarchy or [item.node] == cause.nodes)
+        and item.measured_time > (cause.since_time or status.time)
+        and not (item.is_exhausted or item.text)
+        for item in status.filesystems
+    )
 
 
 def _claim_readiness(symptoms: Symptoms, fault: Fault, view: HierarchyView, node: str) -> None:

@@ -421,3 +421,25 @@ def test_protected_filesystem_is_to_be_cleaned_only_on_the_owner() -> None:
     (entry,) = health_of(replace(report, filesystems=[disk])).causes
     assert entry.advice is not None
     assert "from /srv on db-01, or" in advice_text(entry.advice, "db-01")
+
+
+@pytest.mark.parametrize(
+    ("changes", "has_room"),
+    [
+        ({}, True),
+        ({"measured_time": 99}, False),
+        ({"is_exhausted": True}, False),
+        ({"text": "/srv is low on space"}, False),
+        ({"path": "/home"}, False),
+        ({"hierarchy": ""}, False),  # The other node's own disk has not been measured.
+    ],
+)
+def test_filesystem_is_not_called_full_after_a_later_measurement_has_found_room(changes, has_room) -> None:
+    report = CASES["full disk"].report
+    diagnoses = [replace(cause, since_time=100) for cause in report.diagnoses]
+    disk = in_large_cluster(report, hierarchy()).filesystems[0]
+    disk = replace(disk, **{"path": "/srv", "hierarchy": "groupware", "measured_time": 101, **changes})
+    (entry,) = health_of(replace(report, diagnoses=diagnoses, filesystems=[disk])).causes
+    assert ("is full" in cause_sentence(entry)) is not has_room
+    assert ("Delete unneeded files" in advice_text(entry.advice, "db-01")) is not has_room
+    assert entry.advice.command == f"kage recover {DATABASE}"
