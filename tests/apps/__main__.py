@@ -65,7 +65,7 @@ def parse_arguments() -> argparse.Namespace:
         help=f"with --on-call, may be repeated (default: all of {', '.join([*FAULTS, *HARMLESS_EVENTS])})",
     )
     parser.add_argument("--screenshots", action="store_true", help="with --on-call, save the console's pages")
-    parser.add_argument("--jobs", type=int, help="with --on-call, the clusters that run at once (default: 8)")
+    parser.add_argument("--jobs", type=int, help="with --on-call, the clusters that run at once (default: 1)")
     parser.add_argument("--change", action="append", choices=CHANGES, help="may be repeated (default: all)")
     parser.add_argument(
         "--no-follow", action="store_true", help="with --month, let no setting follow by itself"
@@ -198,7 +198,7 @@ def run_on_call(product: Path, options: argparse.Namespace) -> bool:
         options.fault or [*FAULTS, *HARMLESS_EVENTS],
         product,
         PROJECT / "build/apps" / f"{options.release or 'tree'}-on-call",
-        jobs=options.jobs or 8,
+        jobs=options.jobs or 1,
         has_screenshots=options.screenshots,
     )
 

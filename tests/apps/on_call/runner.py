@@ -1,8 +1,8 @@
 """Runs the catalogues, and prints their results.
 
 Each fault gets a new cluster, because the product treats a third incident as flapping, and remembers earlier
-failures. A cluster mostly waits, so several run at once. Each has its own process, because
-the names of a container's control groups are unique only for one process ID and host name.
+failures. A cluster mostly waits, so several may run at once. Each has its own process,
+because the names of a container's control groups are unique only for one process ID and host name.
 """
 
 from __future__ import annotations
