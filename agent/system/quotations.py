@@ -88,6 +88,9 @@ def _summarize_json(document: dict[str, object]) -> str:
     fields = {name.lower(): value for name, value in document.items()}
     if isinstance(error := fields.get("error"), dict):
         fields |= {name.lower(): value for name, value in error.items()}
+    for inner in document.values():
+        if isinstance(inner, dict) and "error" in inner:
+            fields.setdefault("error", inner["error"])
     messages = [value for name in _MESSAGE_FIELDS if isinstance(value := fields.get(name), str) and value]
     pairs = [f"{name}={value}" for name, value in document.items() if isinstance(value, str | int | float)]
     return ": ".join(messages) or " ".join(pairs[:_MAX_JSON_FIELDS]) or "(a JSON document)"

@@ -6,7 +6,7 @@ usually consequences of that line.
 
 Invariants:
 - The work is bounded by `MAX_LINES` and `MAX_GRADED_CHARS`.
-- Only a line's prefix is removed, so that a secret in its text can still be recognized and masked.
+- A line is not cut within the length of a reason, so that a secret in it can still be recognized and masked.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ from collections.abc import Iterator, Sequence
 from enum import IntEnum
 from itertools import islice, takewhile
 
+from agent.system.quotations import replace_bodies
+
 MAX_LINES = 300
+MAX_READ_CHARS = 8_192
 MAX_GRADED_CHARS = 300
 FINAL_LINES = 5  # Before a crash, an ordinary error counts only among this many last lines.
 SHOWN_CHARS = 100  # A heartbeat carries about this much of the output that a reason quotes.
@@ -32,12 +35,19 @@ _IDS = re.compile(
 )
 _LABEL = re.compile(r"\s*(?:[\w.-]+: )?\[[\w:]+\]")
 
+# A line that has been sanitized has a replacement character in place of its escape character.
+_COLOUR = re.compile(r"[\x1b\ufffd]\[[\d;]*[mK]")
+_JSON_SEVERITY = re.compile(r'"(?:level|levelname|log\.level|lvl|severity|s)": ?"([A-Za-z]+)"')
+_SEVERITIES = {"D": "DEBUG", "I": "INFO", "W": "WARNING", "E": "ERROR", "F": "FATAL"}
+
 _HARMLESS = re.compile(
     r"^(?:\w[\w.-]*: )?\W*(?:\w+:)?(?i:warn(?:ing)?|notice|note|info|debug|hint|detail|statement|context)\b"
     r"|\b(?:WARN(?:ING)?|INFO|DEBUG|HINT|DETAIL|STATEMENT|CONTEXT)\b|level=(?:warn|info|debug)|\wWarning: "
+    r"|^\W*(?:警告|情報)"
 )
 _FATAL = re.compile(
     r"\b(?:FATAL|PANIC|CRITICAL|EMERG|ALERT)\b|(?i:[\[:=](?:emerg|alert|crit|fatal)\b|^(?:fatal|panic)\b)"
+    r"| panicked at |致命的"
 )
 _ERROR = re.compile(r"\b(?:ERROR|SEVERE)\b|(?i:[\[:=]error\b|\berror:)")
 _EXCEPTION = re.compile(
@@ -46,6 +56,7 @@ _EXCEPTION = re.compile(
 _EXHAUSTION = re.compile(
     r"(?i)no space left|disk (?:is )?full|quota exceeded|read-only file ?system|out of memory"
     r"|cannot allocate memory|input/output error|too many open files"
+    r"|空き領域がありません|読み込み専用ファイルシステム|メモリを確保できません"
 )
 # The reasons that say what is wrong with a setting, a file or an address.
 SPECIFIC_REASON = re.compile(
@@ -53,10 +64,11 @@ SPECIFIC_REASON = re.compile(
     r"(?:directive|parameter|option|keyword|variable|value|command|line|argument|permissions|setting)"
     r"|permission denied|operation not permitted|no such file|(?:address already|connection) in use"
     r"|cannot assign requested address|command not found|has expired|(?:wrong|invalid) ownership"
+    r"|構文エラー|許可がありません|そのようなファイルやディレクトリはありません|アドレスは既に使用中"
 )
 _COMPLAINT = re.compile(
-    r"(?i)\b(?:could ?not|couldn't|cannot|can't|unable to|failed|failure|error|invalid|refused|denied"
-    r"|not found|missing|does not exist|must be|corrupt\w*)\b"
+    r"(?i)(?<!\b0 )(?<!\bno )\b(?:could ?not|couldn't|cannot|can't|unable to|failed|failure|error|invalid"
+    r"|refused|denied|not found|missing|does not exist|must be|corrupt\w*)\b|エラー|失敗|ません"
 )
 # These lines only report that something else has failed, or they concern a single client's request.
 _SECONDARY = re.compile(
@@ -84,7 +96,7 @@ def find_decisive_line(
     `lines` is the output of one start or, if `is_start` is false, that of the last seconds before a crash.
     A running application also logs errors that it survives, so those lines need a higher grade.
     """
-    texts = [strip_prefix(line) for line in lines[-MAX_LINES:] if line.strip()]
+    texts = [strip_prefix(make_plain(line)) for line in lines[-MAX_LINES:] if line.strip()]
     best = ""
     best_grade = minimum - 1
     for index, grade, text in _grade_lines(texts):
@@ -99,6 +111,21 @@ def lead_with(line: str, reason: str, quoted: str) -> str:
     """Put a decisive line in front of `reason`, unless the output that it has `quoted` shows it early."""
     is_shown = " ".join(line.split()) in " ".join(quoted.split())[: max(SHOWN_CHARS, len(line))]
     return reason if is_shown else f"{line} ({reason})"
+
+
+def make_plain(line: str) -> str:
+    """Return the text of a line as a terminal would show it, with the message in place of each document.
+
+    The result may reveal a secret that the line had escaped, so the caller must mask it afterwards.
+    """
+    # A file that is truncated while its writer keeps it open begins with zero bytes.
+    line = line.lstrip("\0").rstrip().rpartition("\r")[2]
+    line = _COLOUR.sub("", line[:MAX_READ_CHARS])
+    text = replace_bodies(line)
+    if text != line and line.startswith("{") and (found := _JSON_SEVERITY.search(line)):
+        severity = found[1].upper()
+        return f"{_SEVERITIES.get(severity, severity)}: {text}"
+    return text
 
 
 def strip_prefix(line: str) -> str:

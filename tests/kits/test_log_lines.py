@@ -94,6 +94,32 @@ Caused by: java.net.UnknownHostException: db.example
         "java.net.UnknownHostException: db.example",
     ),
     "script": ("starting\ncannot reach the licence server\ncleaning up", "cannot reach the licence server"),
+    "json records": (
+        """{"level":"info","ts":1.5,"msg":"cannot raise the limit: permission denied"}
+{"level":"fatal","ts":1.6,"msg":"loading config","error":"no key \\"a\\""}""",
+        'FATAL: loading config: no key "a"',
+    ),
+    "nested json": (
+        '{"t":{"$date":"2027-01-04"},"s":"E","msg":"terminating","attr":{"error":"the journal is locked"}}',
+        "ERROR: terminating: the journal is locked",
+    ),
+    "html": ("ERROR: got <html><title>502 Bad Gateway</title></html>", "ERROR: got 502 Bad Gateway"),
+    "colours": (
+        "\x1b[32mINFO\x1b[0m cannot find a plugin\n\x1b[1;31mERROR\x1b[0m the database is locked",
+        "ERROR the database is locked",
+    ),
+    "truncated file": ("\0" * 3_000 + "ERROR: it is locked", "ERROR: it is locked"),
+    "progress": ("10%\r50%\rERROR: it is locked\r", "ERROR: it is locked"),
+    "japanese": (
+        "起動しています\n警告: 接続に失敗\n設定を読み込めません\n終了します",
+        "設定を読み込めません",
+    ),
+    "japanese reason": (
+        "LOG:  bindできませんでした: アドレスは既に使用中です\nFATAL:  ソケットを作成できませんでした",
+        "LOG: bindできませんでした: アドレスは既に使用中です",
+    ),
+    "rust": ("thread 'main' panicked at a.rs:4:\nno key db", "thread 'main' panicked at a.rs:4: no key db"),
+    "summary": ("14 tables checked, 0 failed\nno error was found", ""),
     "no error": ("starting\nWARNING: could not read the cache\nready", ""),
 }
 

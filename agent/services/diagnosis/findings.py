@@ -29,9 +29,18 @@ from recovery_kits.sdk.log_lines import (
 
 FULL_BYTES = 1 << 20  # With less free space, a filesystem counts as full even if no error says so.
 MAX_PATHS = 4
-NO_SPACE = re.compile(r"(?i)no space left|disk (?:is )?full|\bENOSPC\b|\b(?:errno|errcode|error):? 28\b")
-READ_ONLY = re.compile(r"(?i)read-only file ?system|\bEROFS\b|\b(?:errno|errcode|error number):? 30\b")
-_IN_USE = re.compile(r"(?i)(?:address already|connection) in use|\bEADDRINUSE\b|port \d+ (?:is|was) already")
+NO_SPACE = re.compile(
+    r"(?i)no space left|disk (?:is )?full|\bENOSPC\b|\b(?:errno|errcode|error):? 28\b"
+    r"|空き領域がありません"
+)
+READ_ONLY = re.compile(
+    r"(?i)read-only file ?system|\bEROFS\b|\b(?:errno|errcode|error number):? 30\b"
+    r"|読み込み専用ファイルシステム"
+)
+_IN_USE = re.compile(
+    r"(?i)(?:address already|connection) in use|\bEADDRINUSE\b|port \d+ (?:is|was) already"
+    r"|アドレスは既に使用中"
+)
 _PORT = re.compile(r"(?:\S:|\bport:? |', )(\d{1,5})\b")
 _PATH = re.compile(r"(?<![\w./])/[\w.@+/-]+")
 # The parts of a message that differ between two attempts: a PID, and the request that a web server appends.

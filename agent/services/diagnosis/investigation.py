@@ -10,12 +10,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
+from agent.config.redaction import HIDDEN
 from agent.core.ids import Tag
 from agent.runtime.view import ClusterView
 from agent.services.diagnosis import logs
@@ -26,13 +28,19 @@ from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import CommandFailed, Storage
 from recovery_kits.filesystem.mounts import Mount, top_mount
 from recovery_kits.linux.sockets import PortHolder, tcp_listeners
-from recovery_kits.sdk.log_lines import MAX_LINES
+from recovery_kits.sdk.log_lines import MAX_LINES, make_plain
 from recovery_kits.sdk.traces import Traces
 
 STEP_TIMEOUT_S = 3.0
 JOURNAL_DELAY_S = 0.2  # The journal needs this long to store the last output of a process.
 LATE_JOURNAL_DELAY_S = 3 * JOURNAL_DELAY_S
 MAX_LINE_CHARS = 2_000
+# The application's own credentials are not in the configuration, but an error may quote them.
+_CREDENTIAL = re.compile(
+    r"(://[^\s:/@]*:)[^\s/]+(?=@)"
+    r"""|((?:passw(?:or)?d|secret|token|(?:api|access|secret)[_-]?key)=)(?:"[^"]*"|'[^']*'|[^\s&;]+)""",
+    re.IGNORECASE,
+)
 
 _log = logging.getLogger(__name__)
 
@@ -70,7 +78,8 @@ class Investigator:
 
     async def complete(self, subject: Subject, findings: Findings) -> None:
         """Add to `findings` what this host shows about the subject."""
-        findings.lines[:0] = self._mask(subject.command_output.split("\n") if subject.command_output else ())
+        output = subject.command_output.split("\n") if subject.command_output else []
+        findings.lines = [*self._mask(output), *self._mask(findings.lines)]
         # The dependencies are measured at once, because a failover unmounts them.
         steps = [self._measure_dependencies(subject, findings)]
         if findings.has_failed:
@@ -129,7 +138,8 @@ class Investigator:
 
     def _mask(self, lines: Sequence[str]) -> list[str]:
         # Each source has half of the lines that are graded, so that neither displaces the other.
-        return [self._redact(line)[:MAX_LINE_CHARS] for line in lines[-MAX_LINES // 2 :]]
+        plain = (self._redact(make_plain(self._redact(line))) for line in lines[-MAX_LINES // 2 :])
+        return [_CREDENTIAL.sub(rf"\1\2{HIDDEN}", line)[:MAX_LINE_CHARS] for line in plain]
 
     async def _measure_dependencies(self, subject: Subject, findings: Findings) -> None:
         # An inconclusive check of an application needs an error that points to a filesystem.

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -62,16 +63,16 @@ async def read_journal(run: Run, selection: Sequence[str], period: Period) -> Jo
 
 
 def parse_journal(output: str) -> Journal:
-    """Parse the output of `journalctl --output=json`, and skip the entries that are not plain text."""
+    """Parse the output of `journalctl --output=json`, and skip the entries that are damaged."""
     journal = Journal([])
     for row in output.split("\n"):
         try:
             entry = decode_json(row.encode(errors="replace"), type=dict[str, Any])
         except msgspec.MsgspecError:
             continue
-        text = entry.get("MESSAGE")
+        text = _decode_field(entry.get("MESSAGE"))
         unit = entry.get("UNIT")  # Only systemd's own entries have this field.
-        if not isinstance(text, str):
+        if text is None:
             continue
         ending = (entry.get("EXIT_CODE"), entry.get("EXIT_STATUS"))
         if not isinstance(unit, str):
@@ -87,6 +88,14 @@ def parse_journal(output: str) -> Journal:
         elif ending[0] and ending not in _NORMAL_ENDINGS and entry.get("COMMAND") != "ExecStop":
             journal = journal._replace(exit=text, is_killed=False)
     return journal
+
+
+def _decode_field(value: object) -> str | None:
+    """Return the text of a field. The journal lists the bytes of one that has colours or is not UTF-8."""
+    if isinstance(value, list):
+        with suppress(TypeError, ValueError):
+            return bytes(value).decode(errors="replace")
+    return value if isinstance(value, str) else None
 
 
 async def find_kernel_kill(run: Run, cgroups: Collection[str], period: Period) -> str:

@@ -118,6 +118,7 @@ def investigate(
         (NO_SPACE, "disk-full"),
         ("cannot write /var/cache/web: No space left on device", "disk-full"),
         ("cannot write /srv/web: No space left on device", "log-line"),
+        ("/var/cache/web: デバイスに空き領域がありません", "disk-full"),
         (TYPO, "log-line"),
     ],
 )
@@ -130,6 +131,23 @@ def test_system_disk_needs_error_that_points_to_it(
 def test_quotation_is_masked_and_has_no_pid(monkeypatch: pytest.MonkeyPatch) -> None:
     found = investigate(monkeypatch, {"MESSAGE": "FATAL: the worker (PID 71) rejects hunter22"})
     assert found == ("log-line", {"line": "FATAL: the worker rejects (hidden)"})
+
+
+@pytest.mark.parametrize(
+    ("message", "expected"),
+    [
+        (list(b"\x1b[31mERROR\x1b[0m hunter\x1b[1m22 is wrong"), "ERROR (hidden) is wrong"),
+        (list(b"ERROR: caf\xe9 is closed"), "ERROR: caf\ufffd is closed"),
+        ('{"level": "error", "msg": "hunter\\u00322 is wrong"}', "ERROR: (hidden) is wrong"),
+        ("FATAL: cannot reach db://app:s3c@r3t@db/app", "FATAL: cannot reach db://app:(hidden)@db/app"),
+        ("FATAL: DB_PASSWORD='a b' /?token=c&d=e", "FATAL: DB_PASSWORD=(hidden) /?token=(hidden)&d=e"),
+        ("FATAL: unexpected token: } at http://db:80/a@b", "FATAL: unexpected token: } at http://db:80/a@b"),
+    ],
+)
+def test_quotation_is_plain_text_without_credentials(
+    monkeypatch: pytest.MonkeyPatch, message: object, expected: str
+) -> None:
+    assert investigate(monkeypatch, {"MESSAGE": message}) == ("log-line", {"line": expected})
 
 
 def test_kill_for_lack_of_memory_must_concern_unit(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -193,7 +211,9 @@ def test_damaged_logs_are_parsed_without_error() -> None:
     parts = [
         "12:00:00 x",
         "99:99:99",
-        '{"MESSAGE": [1]}',
+        '{"MESSAGE": [120]}',
+        '{"MESSAGE": [256]}',
+        '{"MESSAGE": ["x", null]}',
         '{"MESSAGE": "x", "UNIT": null}',
         "[",
         "",
