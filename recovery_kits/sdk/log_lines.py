@@ -36,7 +36,7 @@ _IDS = re.compile(
 _LABEL = re.compile(r"\s*(?:[\w.-]+: )?\[[\w:]+\]")
 
 # A line that has been sanitized has a replacement character in place of its escape character.
-_COLOUR = re.compile(r"[\x1b\ufffd]\[[\d;]*[mK]")
+_ESCAPE_SEQUENCE = re.compile(r"\x1b\[[\d;?]*[A-Za-z]|\ufffd\[[\d;]*[mK]")
 _JSON_SEVERITY = re.compile(r'"(?:level|levelname|log\.level|lvl|severity|s)": ?"([A-Za-z]+)"')
 _SEVERITIES = {"D": "DEBUG", "I": "INFO", "W": "WARNING", "E": "ERROR", "F": "FATAL"}
 
@@ -120,7 +120,7 @@ def make_plain(line: str) -> str:
     """
     # A file that is truncated while its writer keeps it open begins with zero bytes.
     line = line.lstrip("\0").rstrip().rpartition("\r")[2]
-    line = _COLOUR.sub("", line[:MAX_READ_CHARS])
+    line = _ESCAPE_SEQUENCE.sub("", line[:MAX_READ_CHARS])
     text = replace_bodies(line)
     if text != line and line.startswith("{") and (found := _JSON_SEVERITY.search(line)):
         severity = found[1].upper()

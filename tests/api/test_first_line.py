@@ -65,3 +65,33 @@ def test_lost_standby_of_five_hierarchies_is_one_entry() -> None:
         await assert_status(cluster, "a", "have no standby, because b stopped responding.", "Check b.")
 
     simulate(scenario)
+
+
+def test_failure_keeps_its_remedy_after_a_restart_of_the_agent() -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        await cluster.start(cluster_toml("ab"))
+        cluster["a"].broken.add("app-db")
+        await cluster.until(lambda: cluster.hosts_running("app-db") == ["b"])
+        await cluster["a"].restart_agent()
+        await asyncio.sleep(20)
+        await assert_status(cluster, "ab", "failed on a: app-db is not running", "kage recover app-db")
+        cluster["a"].broken.clear()
+        assert (await cluster["b"].kage("recover", "app-db")).code == 0
+        await asyncio.sleep(20)
+        assert (await cluster["b"].kage("status", "--check")).code == 0
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "command"), [("b", "b$ kage config reload"), ("ab", ": kage config reload")]
+)
+def test_file_that_a_peer_rejects_is_one_entry_with_a_remedy(nodes: str, command: str) -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        await cluster.start(cluster_toml("ab"))
+        for node in nodes:
+            cluster[node].edit_config(f"{cluster_toml('ab')}a typo")
+        await asyncio.sleep(20)
+        await assert_status(cluster, "a", "invalid TOML", command)
+
+    simulate(scenario)

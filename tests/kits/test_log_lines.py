@@ -105,7 +105,7 @@ Caused by: java.net.UnknownHostException: db.example
     ),
     "html": ("ERROR: got <html><title>502 Bad Gateway</title></html>", "ERROR: got 502 Bad Gateway"),
     "colours": (
-        "\x1b[32mINFO\x1b[0m cannot find a plugin\n\x1b[1;31mERROR\x1b[0m the database is locked",
+        "\x1b[32mINFO\x1b[0m cannot find a plugin\n\x1b[2J\x1b[1;31mERROR\x1b[0m the database is locked",
         "ERROR the database is locked",
     ),
     "truncated file": ("\0" * 3_000 + "ERROR: it is locked", "ERROR: it is locked"),

@@ -45,6 +45,7 @@ from agent.api.reports import (
     StatusReport,
 )
 from agent.api.reports.evidence import Evidence
+from agent.reconfig.rejected_file import CONFIG_FILE, KEY_FILE
 
 # The reasons that describe no fault.
 _REMARKS = frozenset(
@@ -135,23 +136,31 @@ def _explain_readiness(symptoms: Symptoms) -> None:
 
 
 def _explain_rejections(symptoms: Symptoms) -> None:
-    """Add a fault for the configuration file and for the key file, if this node has rejected them."""
+    """Add a fault for the configuration file and for the key file, if a node has rejected them."""
     status = symptoms.status
-    for id_, rejection in (
-        ("config-rejected", status.config_refused),
-        ("keys-rejected", status.keys_refused),
+    for id_, subject, rejection in (
+        ("config-rejected", CONFIG_FILE, status.config_refused),
+        ("keys-rejected", KEY_FILE, status.keys_refused),
     ):
+        conditions = symptoms.find_conditions("config-refused")
+        of_peers = [item for item in conditions if item.condition and item.condition.subject == subject]
+        nodes = [node for problem in of_peers for node in list_nodes(problem)]
         if rejection is None:
+            if of_peers:
+                advice = Advice(id="correct-file", command="kage config reload", node=nodes[0])
+                fault = symptoms.add_fault("rejected", describe_problem(of_peers[0]), advice, nodes)
+                symptoms.claim_problems(fault, of_peers, show=True)
             continue
         first, *others = rejection.why.splitlines() or [""]
         since = f"{rejection.since_time:.0f}"
         cause = finding(id_, file=rejection.source, at=since, node=status.node, why=first)
         advice = Advice(id="correct-file", command="kage config reload", node=status.node)
-        fault = symptoms.add_fault("rejected", cause, advice, [status.node])
+        fault = symptoms.add_fault("rejected", cause, advice, [status.node, *nodes])
         for line in others:
             fault.add_consequence(describe_reason(Saying(id="told", values={"why": line})))
         problems = symptoms.find_problems("rejected")
         symptoms.claim_problems(fault, [item for item in problems if item.values["file"] == rejection.source])
+        symptoms.claim_problems(fault, of_peers, show=True)
 
 
 def _list_headlines(symptoms: Symptoms) -> None:

@@ -110,11 +110,21 @@ def _observe_failures(view: HierarchyView) -> Iterator[Cause]:
     """Yield the reason of each failure, which stands in until a diagnosis arrives, and for an older agent."""
     for resource in view.resources:
         for node, state in resource.nodes.items():
-            if state.state == "OSF" and state.why:
-                values: Values = {"why": state.why}
+            why = state.why if state.state == "OSF" else _read_failure_record(view, resource.tag, node)
+            if why:
+                values: Values = {"why": why}
                 yield Cause(
                     id=causes.OBSERVED, values=values, nodes=[node], hierarchy=view.name, tag=resource.tag
                 )
+
+
+def _read_failure_record(view: HierarchyView, tag: str, node: str) -> str:
+    """Return the reason of the failure of `tag` that bars a standby, which outlasts its agent, or ""."""
+    state = view.nodes.get(node)
+    if state is None or node == view.owner or state.failed != tag or state.phase == "unknown":
+        return ""
+    phrase = state.why_not_phrase or {}
+    return str(phrase.get("why", "")) if phrase.get("id") == "unfit-failed" else ""
 
 
 def _is_failing(view: HierarchyView, tag: str, node: str) -> bool:
