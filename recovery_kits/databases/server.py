@@ -111,11 +111,11 @@ class DatabaseServer:
         """
         await asyncio.to_thread(self._kill)
 
-    async def log_tail(self) -> str:
+    async def log_tail(self, max_lines: int | None = None) -> str:
         """Return the last lines that the server has logged since its start, or a pointer to the empty log."""
         offsets = self.log_offsets or {self.log: 0}
         for log, offset in offsets.items():
-            if tail := await asyncio.to_thread(summarize_log, log, offset):
+            if tail := await asyncio.to_thread(summarize_log, log, offset, max_lines):
                 return tail
         return f"the database server exited without output; see {next(iter(offsets))}"
 
@@ -217,24 +217,26 @@ def make_directory(path: Path, user: str) -> None:
         os.chown(path, account.pw_uid, account.pw_gid)
 
 
-def summarize_log(log: Path, offset: int = 0) -> str:
+def summarize_log(log: Path, offset: int = 0, max_lines: int | None = None) -> str:
     """Return a summary of the end of a log after the byte `offset`, or "" if it is empty or unreadable."""
     try:
         with log.open("rb") as file:
             file.seek(max(offset, _size(log) - _LAST_BYTES))
-            return summarize_output(file.read().decode(errors="replace"))
+            return summarize_output(file.read().decode(errors="replace"), max_lines)
     except OSError:
         return ""
 
 
-def summarize_output(output: str) -> str:
+def summarize_output(output: str, max_lines: int | None = None) -> str:
     """Return the last lines of a server's or client's output, without timestamps and joined by "; ".
 
     If some lines are marked `[ERROR]`, only those count, because MySQL logs its shutdown after them.
     """
-    lines = output.splitlines()
+    lines = [line for line in output.splitlines() if line.strip()]
     lines = [line for line in lines if "[ERROR] " in line] or lines
-    return results.last_lines("\n".join(_PREFIX.sub("", line) for line in lines))
+    return results.last_lines(
+        "\n".join(_PREFIX.sub("", line) for line in lines[-max_lines if max_lines else 0 :])
+    )
 
 
 def _size(path: Path) -> int:

@@ -192,7 +192,7 @@ class MariadbKit(DatabaseKit[MariadbInstallation], VerifiesTakeover):
             return ""
         if self._unit:  # The server logs to the journal.
             return f"the server is busy; for details, run `journalctl -u {shell_word(self._unit.name)}`"
-        return (await self.server.log_tail()).rpartition("; ")[2]
+        return await self.server.log_tail(max_lines=1)
 
     async def _config_findings(self, installed: MariadbInstallation) -> list[Finding]:
         persisted = await asyncio.to_thread(persisted_settings, self.parameters.data)

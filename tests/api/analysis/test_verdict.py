@@ -62,6 +62,7 @@ def test_every_verdict_message_is_used_and_gets_its_placeholders() -> None:
         "advice": [each for verdict in verdicts for each in verdict.advice],
     }
     said["advice"].append(Saying(id="free-space", values={"path": "/", "node": "db-01"}))  # from space.js
+    said["advice"].append(Saying(id="has-room", values={"path": "/"}))  # It needs a later measurement.
     for case in HEALTH_CASES.values():
         report = with_health(case.report, case.evidence)
         said["advice"] += further_advice(report)

@@ -13,6 +13,8 @@ from contextlib import suppress
 from functools import partial
 from itertools import pairwise
 
+import pytest
+
 from agent.core.effects import StartAction
 from agent.core.enums import Action, Outcome
 from agent.core.events import ActionFinished
@@ -21,6 +23,7 @@ from agent.executor.actions import ActionRunner
 from recovery_kits.databases.kit import MIN_PROGRESS
 from recovery_kits.databases.server import work_done
 from recovery_kits.linux.processes import Process
+from recovery_kits.mariadb.kit import MariadbKit
 from tests.kits.databases.servers import Database
 from tests.support.waiting import until
 
@@ -117,3 +120,15 @@ def test_few_milliseconds_of_cpu_time_count_as_progress() -> None:
         finally:
             process.kill()
     assert min(after - before for before, after in pairwise(done)) >= MIN_PROGRESS
+
+
+def test_progress_of_recovery_is_last_line_of_long_log(
+    mariadb: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lines = [f"[Note] InnoDB: Starting a batch to recover {pages} pages" for pages in range(9, 0, -1)]
+    kit = mariadb.kit()
+    assert isinstance(kit, MariadbKit)
+    kit.server.log.write_text("\n".join(lines))
+    monkeypatch.setattr("recovery_kits.mariadb.kit.work_done", lambda *_, **__: MIN_PROGRESS)
+    monkeypatch.setattr("recovery_kits.mariadb.kit.PROGRESS_INTERVAL_S", 0)
+    assert asyncio.run(kit._recovery_progress()) == lines[-1]
