@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from agent.core.effects import Kind
 from agent.core.phrases import Text, message
 from agent.i18n import in_english
+from agent.system.condition_view import CONFIG_FILE as CONFIG_FILE  # noqa: PLC0414 (part of this interface)
+from agent.system.condition_view import KEY_FILE as KEY_FILE  # noqa: PLC0414 (part of this interface)
 from agent.system.conditions import Conditions
-
-CONFIG_FILE, KEY_FILE = "configuration file", "key file"  # The subjects of the conditions.
 
 
 @dataclass(frozen=True)

@@ -6,6 +6,10 @@ from typing import Any
 
 import msgspec
 
+# The subjects of the conditions about a rejected file.
+CONFIG_FILE = "configuration file"
+KEY_FILE = "key file"
+
 
 class ConditionView(msgspec.Struct, frozen=True, kw_only=True):
     """A lasting fault on one node. It is complete, so that the reader does not have to know its kind."""

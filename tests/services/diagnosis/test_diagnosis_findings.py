@@ -145,7 +145,7 @@ def test_quotation_is_masked_and_has_no_pid(monkeypatch: pytest.MonkeyPatch) -> 
     ],
 )
 def test_quotation_is_plain_text_without_credentials(
-    monkeypatch: pytest.MonkeyPatch, message: object, expected: str
+    monkeypatch: pytest.MonkeyPatch, message: Any, expected: str
 ) -> None:
     assert investigate(monkeypatch, {"MESSAGE": message}) == ("log-line", {"line": expected})
 
