@@ -34,6 +34,8 @@ class Cause(msgspec.Struct, frozen=True, kw_only=True):
     # The application's decisive line, or else the answer of its check, if a verified fact outranks it.
     evidence: str = ""
     is_waiting: bool = False  # The resource has not failed. Its start still waits for the health check.
+    # The cause only says that the resource has stopped, and the result of its recovery may say why.
+    is_provisional: bool = False
 
     @property
     def is_fact(self) -> bool:

@@ -53,6 +53,7 @@ from agent.system.condition_view import ConditionView
 
 TURN_S = 5.0
 DIAGNOSIS_WAIT_S = 2.5  # A page waits this long for the cause of a failure, which is well within a turn.
+RECOVERY_WAIT_S = 7.5  # It waits this long if only the result of the running recovery can show the cause.
 SETTLE_S = 5.0  # An incident is resolved once its subject has been well for this long.
 # After this many incidents within the window, the next one needs the longer time to settle.
 FLAP_COUNT, FLAP_WINDOW_S, FLAP_SETTLE_S = 2, 900.0, 300.0
@@ -77,6 +78,8 @@ class _Episode:
     last_failure: Failure | None = None
     kill: Failure | None = None  # Planned work has killed an application.
     diagnosis: Cause | None = None  # the best one of `failure`, which the status drops after a recovery
+    awaits_recovery: bool = False  # The node's diagnosis is provisional, and the page waits for the next one.
+    held_at: float = -math.inf  # the last time at which that was so
 
     def add_failure(self, failure: Failure, now: float) -> None:
         """Record a failure that an event has proved."""
@@ -86,16 +89,33 @@ class _Episode:
             self.failure = failure
             self.failed_at = now
 
-    def note_diagnosis(self, status: StatusReport) -> None:
+    def explain_silence(self, failure: Failure, now: float) -> None:
+        """Replace a failed client path by the failure of a resource behind it."""
+        is_near = self.failure is not None and self.failure.node == failure.node
+        if is_near and self._is_unanswered and find_failed_resource(failure.why) is not None:
+            self.failure = failure
+            self.failed_at = now
+
+    @property
+    def _is_unanswered(self) -> bool:
+        return self.failure is not None and classify(self.failure.why) == {FaultKind.CLIENT_PATH}
+
+    def note_diagnosis(self, status: StatusReport, now: float) -> None:
         """Retain the diagnosis of the first failure, unless a more decisive one is already known."""
         found = find_diagnosis(status, self.failure.why) if self.failure is not None else None
-        if found is not None and (self.diagnosis is None or found.rank < self.diagnosis.rank):
+        known = self.diagnosis
+        if found is not None and (known is None or known.is_provisional or found.rank < known.rank):
             self.diagnosis = found
+        is_provisional = found is not None and found.is_provisional
+        self.awaits_recovery = is_provisional and now < self.failed_at + RECOVERY_WAIT_S
+        if self.awaits_recovery:
+            self.held_at = now
 
     def awaits_diagnosis(self, now: float) -> bool:
-        """Return whether a resource has just failed, and its node has yet to say why."""
+        """Return whether a resource or a client path has just failed, and its node may yet say why."""
         is_diagnosable = self.failure is not None and find_failed_resource(self.failure.why) is not None
-        return is_diagnosable and self.diagnosis is None and now < self.failed_at + DIAGNOSIS_WAIT_S
+        is_unexplained = (is_diagnosable or self._is_unanswered) and self.diagnosis is None
+        return self.awaits_recovery or (is_unexplained and now < self.failed_at + DIAGNOSIS_WAIT_S)
 
 
 @dataclass
@@ -181,7 +201,7 @@ class IncidentTracker:
             if subject.topic is Topic.OUTAGE:
                 self._track_relapse(subject, watch)
                 for episode in filter(None, (watch.episode, watch.relapse)):
-                    episode.note_diagnosis(status)
+                    episode.note_diagnosis(status, now)
             else:
                 self._track_faults(subject, watch, seen.faults)
             self._remember(subject, watch.seen)
@@ -228,6 +248,8 @@ class IncidentTracker:
             watch = self._watches[subject]
             episode = watch.episode = watch.episode or _Episode(failure.since, self._now)
             watch.changed_at = self._now
+            if not self._is_open(subject):
+                episode.explain_silence(failure, self._now)
             episode.add_failure(failure, self._now)
             if event.notice.kind is Kind.STOP_FORCED:
                 episode.kill = failure
@@ -413,6 +435,7 @@ class IncidentTracker:
         why, owner, due_at = seen.why, "", episode.began_at + OVERRUN_S
         if failure is not None:
             why, owner, due_at = failure.why, failure.node, episode.failed_at
+            due_at = max(due_at, episode.held_at)  # All voters stop waiting at once, and then take turns.
         elif seen.state is State.PLANNED and seen.stranded is not None and watch.stranded_at is not None:
             why = seen.stranded
             due_at = min(due_at, watch.stranded_at + STRANDED_S)

@@ -12,6 +12,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -23,6 +24,7 @@ from agent.core.enums import Action, Outcome
 from agent.core.ids import Tag
 from agent.executor.activity import ActionResult, ActivityLog
 from agent.executor.health_checks import HealthMonitor
+from agent.executor.probe import Symptom
 from agent.process.resource_cgroup import ResourceGroup
 from agent.runtime.context import ServiceContext
 from agent.runtime.view import LocalResource
@@ -39,6 +41,7 @@ POLL_INTERVAL_S = 1.0
 CRASH_PERIOD_S = 15.0  # The log of this time before a crash is read, in addition to the check's interval.
 MAX_CRASH_PERIOD_S = 120.0
 WAIT_GRACE_S = 5.0  # A start that has waited this long for its health check gets a cause.
+ERROR_GRACE_S = 3.0  # The same for a recovery whose application responds with errors. A page waits for it.
 REPEAT_INTERVAL_S = 15.0  # The pause between the diagnoses of a waiting start, or of repeated checks.
 LINGER_S = 5.0
 MAX_CONCURRENT = 2  # The further diagnoses wait, so that many failures do not load the host.
@@ -56,6 +59,7 @@ class _Episode:
     since: float = 0.0  # The start of the period that the latest diagnosis has covered.
     due_time: float = 0.0  # The time from which a wait or a repeated check is diagnosed.
     task: asyncio.Task[None] | None = None
+    unexplained_time: float = math.inf  # The time of a failed check for which `cause` gives no reason.
 
 
 class DiagnosisMonitor:
@@ -111,10 +115,18 @@ class DiagnosisMonitor:
 
     def _publish(self) -> None:
         before = self.shared.changes
-        episodes = [*self._episodes.values(), *(episode for episode, _ in self._ended.values())]
-        self.shared.replace_own([episode.cause for episode in episodes if episode.cause])
+        current = [
+            replace(episode.cause, is_provisional=self._awaits_recovery(tag, episode))
+            for tag, episode in self._episodes.items()
+            if episode.cause
+        ]
+        self.shared.replace_own(current + [ended.cause for ended, _ in self._ended.values() if ended.cause])
         if self.shared.changes != before:
             self._changed.set()
+
+    def _awaits_recovery(self, tag: Tag, episode: _Episode) -> bool:
+        """Return whether a recovery has followed an unexplained failure, and has yet to be diagnosed."""
+        return self._activity.starts.get(tag, 0.0) >= episode.unexplained_time
 
     def _drop_ended(self) -> None:
         """Forget each fault that has been over for `LINGER_S`, or whose resource has a new episode."""
@@ -148,12 +160,21 @@ class DiagnosisMonitor:
             is_repeat = episode.result is not None and result.outcome == episode.result.outcome
             if is_repeat and result.action not in _STARTS and now < episode.due_time:
                 return
-        elif is_waiting and now >= max(episode.due_time, self._activity.starts.get(tag, now) + WAIT_GRACE_S):
+        elif is_waiting and now >= self._find_due_time(tag, episode, now):
             result = None
         else:
             return
         episode.due_time = now + REPEAT_INTERVAL_S
         episode.task = group.create_task(self._diagnose(resource, episode, result), name=f"cause of {tag}")
+
+    def _find_due_time(self, tag: Tag, episode: _Episode, now: float) -> float:
+        """Return the time at which a start that waits for its health check is diagnosed."""
+        started = self._activity.starts.get(tag, now)
+        monitor = self._monitor_of(tag)
+        # A refused connection or the status 503 is part of a normal start, and explains no crash.
+        if self._awaits_recovery(tag, episode) and monitor and monitor.probe.symptom is Symptom.ERROR:
+            return started + ERROR_GRACE_S
+        return max(episode.due_time, started + WAIT_GRACE_S)
 
     async def _diagnose(
         self, resource: LocalResource, episode: _Episode, result: ActionResult | None
@@ -182,6 +203,9 @@ class DiagnosisMonitor:
             since_time=known.since_time if known else result.time if result else period.since,
             is_waiting=episode.result is None,
         )
+        episode.unexplained_time = math.inf
+        if result is not None and result.action not in _STARTS and not _gives_reason(cause, findings):
+            episode.unexplained_time = result.time
         self._activity.needs_attention.set()
 
     def _find_period(self, resource: LocalResource, episode: _Episode, result: ActionResult | None) -> Period:
@@ -256,6 +280,13 @@ def _is_application(kit: Kit[Any], resource: LocalResource) -> bool:
     uses_files = "files" in kit.looks_at or isinstance(kit, LeavesTraces)
     is_storage = resource.spec.replicated or isinstance(kit, ProvidesStorage)
     return uses_files and not (is_storage or kit.aws_services or resource.spec.is_address)
+
+
+def _gives_reason(cause: Cause | None, findings: Findings) -> bool:
+    """Return whether a cause says more than that the application has ended, or does not respond."""
+    if cause is None or cause.id == causes.OBSERVED:
+        return False
+    return cause.id != causes.CHECK_ANSWER or findings.responds
 
 
 def _is_still_better(
