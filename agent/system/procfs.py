@@ -291,6 +291,14 @@ def read_flocks() -> list[FileLock]:
     return locks
 
 
+def count_oom_kills() -> int:
+    """Return the number of processes that the kernel has killed for lack of memory, or 0 if it is unknown."""
+    with suppress(OSError):
+        if found := re.search(rb"(?m)^oom_kill (\d+)$", _read(f"{ROOT}/vmstat")):
+            return int(found[1])
+    return 0
+
+
 def read_listed_paths(table: Path) -> list[str]:
     """Return the distinct paths in the first column of a table such as /proc/swaps, in sorted order."""
     lines = _split_lines(_read_records(table))

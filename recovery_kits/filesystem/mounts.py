@@ -29,6 +29,13 @@ class Mount:
     shared: str = field(default="", compare=False)
     master: str = field(default="", compare=False)
     has_context: bool = field(default=False, compare=False)  # The mount gives every file one SELinux label.
+    # ext4 refuses writes after an error. Since Linux 6.15, it no longer shows that with the option `ro`.
+    is_aborted: bool = field(default=False, compare=False)
+
+    @property
+    def refuses_writes(self) -> bool:
+        """Return whether the filesystem is read-only, by its options or after an error."""
+        return self.read_only or self.is_aborted
 
     def covers(self, path: str) -> bool:
         """Return whether `path` is this mount's mount point or lies below it."""
@@ -79,4 +86,5 @@ def _parse(line: str) -> Mount:
         shared=groups.get("shared", ""),
         master=groups.get("master", ""),
         has_context=",context=" in rest[-1],
+        is_aborted="emergency_ro" in rest[-1].split(","),
     )

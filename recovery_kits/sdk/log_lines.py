@@ -68,7 +68,8 @@ SPECIFIC_REASON = re.compile(
 )
 _COMPLAINT = re.compile(
     r"(?i)(?<!\b0 )(?<!\bno )\b(?:could ?not|couldn't|cannot|can't|unable to|failed|failure|error|invalid"
-    r"|refused|denied|not found|missing|does not exist|must be|corrupt\w*)\b|エラー|失敗|ません"
+    r"|refused|denied|not found|missing|does not exist|must be|corrupt\w*|damaged|malformed|mismatch"
+    r"|bad|wrong|illegal|incompatible|unexpected|short read)\b|エラー|失敗|ません"
 )
 # These lines only report that something else has failed, or they concern a single client's request.
 _SECONDARY = re.compile(

@@ -74,6 +74,8 @@ class Findings:
     out_of_memory: str = ""  # The unit or process that was killed for lack of memory.
     exit: str = ""  # The supervisor's statement about the application's abnormal end.
     is_killed: bool = False  # That end was a SIGKILL.
+    has_oom_kills: bool = False  # Since the start, the kernel has killed some process for lack of memory.
+    names_oom_victims: bool = False  # The kernel's log says which processes those were.
     filesystems: list[Filesystem] = field(default_factory=list)
     port_holders: dict[int, PortHolder] = field(default_factory=dict)
 
@@ -113,6 +115,10 @@ def select_cause(findings: Findings) -> Cause | None:
     # A running application also logs errors about its clients' requests.
     if line and not (findings.responds and not _find_line(findings, Grade.DECISIVE)):
         return Cause(id=causes.LOG_LINE, values={"line": line}, evidence=answer)
+    if findings.is_killed and findings.has_oom_kills and not findings.names_oom_victims:
+        # The counter covers the whole host, so it does not prove that the application was the victim.
+        why = f"{findings.exit} while the kernel was killing processes for lack of memory"
+        return Cause(id=causes.OBSERVED, values={"why": _quote(why)})
     if answer and (findings.responds or not findings.exit):
         return Cause(id=causes.CHECK_ANSWER, values={"answer": answer}, evidence=line)
     return Cause(id=causes.OBSERVED, values={"why": _quote(findings.exit or findings.detail)})

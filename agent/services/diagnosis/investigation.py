@@ -21,11 +21,12 @@ from agent.config.redaction import HIDDEN
 from agent.core.ids import Tag
 from agent.runtime.view import ClusterView
 from agent.services.diagnosis import logs
-from agent.services.diagnosis.findings import NO_SPACE, Filesystem, Findings
+from agent.services.diagnosis.findings import NO_SPACE, READ_ONLY, Filesystem, Findings
 from agent.services.space.gauge import Gauge
 from agent.system import procfs
 from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import CommandFailed, Storage
+from recovery_kits.filesystem.kit import PROBE_FILE
 from recovery_kits.filesystem.mounts import Mount, top_mount
 from recovery_kits.linux.sockets import PortHolder, tcp_listeners
 from recovery_kits.sdk.log_lines import MAX_LINES, make_plain
@@ -80,6 +81,7 @@ class Investigator:
         """Add to `findings` what this host shows about the subject."""
         output = subject.command_output.split("\n") if subject.command_output else []
         findings.lines = [*self._mask(output), *self._mask(findings.lines)]
+        findings.filesystems += _list_refused_probes(subject, findings)
         # The dependencies are measured at once, because a failover unmounts them.
         steps = [self._measure_dependencies(subject, findings)]
         if findings.has_failed:
@@ -130,8 +132,10 @@ class Investigator:
     async def _read_kernel_log(self, subject: Subject, findings: Findings) -> None:
         if cgroups := subject.traces.units or tuple(filter(None, [subject.cgroup])):
             await asyncio.sleep(JOURNAL_DELAY_S)
-            program = await logs.find_kernel_kill(self._run, cgroups, _extend(subject.period))
-            findings.out_of_memory = findings.out_of_memory or program
+            kills = await logs.list_kernel_kills(self._run, _extend(subject.period))
+            own = (kill.program for kill in kills if kill.concerns(cgroups, subject.traces.exited_pids))
+            findings.out_of_memory = findings.out_of_memory or next(own, "")
+            findings.names_oom_victims = bool(kills)
 
     def _add_lines(self, findings: Findings, lines: Sequence[str]) -> None:
         findings.lines += self._mask(lines)
@@ -150,8 +154,8 @@ class Investigator:
 
         async def measure(tag: Tag, mount: Mount) -> None:
             shown = _name_filesystem(mount, mounts, subject)
-            filesystem = Filesystem(path=shown, is_dependency=True, is_read_only=mount.read_only)
-            if mount.read_only:
+            filesystem = Filesystem(path=shown, is_dependency=True, is_read_only=mount.refuses_writes)
+            if mount.refuses_writes:
                 filesystem = replace(filesystem, path=mount.mount_point)
             else:
                 is_in_service = partial(self._are_in_service, [tag])
@@ -186,10 +190,10 @@ class Investigator:
             space = await self._gauge.measure_protected(point, partial(self._are_in_service, users))
             findings.filesystems.append(
                 Filesystem(
-                    path=point if mount.read_only else _name_filesystem(mount, mounts, subject),
+                    path=point if mount.refuses_writes else _name_filesystem(mount, mounts, subject),
                     is_dependency=False,
                     is_named=bool(named),
-                    is_read_only=mount.read_only,
+                    is_read_only=mount.refuses_writes,
                     space=space,
                 )
             )
@@ -215,6 +219,19 @@ def find_foreign_holders(ports: Sequence[int], subject: Subject) -> dict[int, Po
             if not procfs.is_in_units(holder.pid, subject.traces.units):
                 return {port: holder}
     return {}
+
+
+def _list_refused_probes(subject: Subject, findings: Findings) -> list[Filesystem]:
+    """Return the resource's own filesystem if the kit's test write has proved that it is read-only.
+
+    The mount table may not show that, or the failover may already have unmounted the filesystem.
+    """
+    storage = subject.storages.get(subject.tag)
+    if storage is None or not any(
+        str(storage.root / PROBE_FILE) in text for text in findings.search(READ_ONLY)
+    ):
+        return []
+    return [Filesystem(path=str(storage.root), is_dependency=True, is_read_only=True)]
 
 
 async def _run_steps(subject: Subject, steps: Iterable[Awaitable[None]]) -> None:

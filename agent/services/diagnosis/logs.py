@@ -30,7 +30,9 @@ _OOM_KILL_ID = "fe6faa94e7774663a0da52717891d8ef"
 _SPAWN_FAILED_ID = "641257651c1b4ec9a8624d7a40a9e1e7"  # systemd could not execute a unit's command.
 _FIELDS = "MESSAGE,MESSAGE_ID,PRIORITY,ERRNO,UNIT,UNIT_RESULT,COMMAND,EXIT_CODE,EXIT_STATUS"
 _NORMAL_ENDINGS = (("exited", "0"), ("exited", "143"), ("killed", "2"), ("killed", "15"))
-_KERNEL_OOM = re.compile(r"task_memcg=(?P<cgroup>[^,]+),task=(?P<task>.*?),pid=")
+_KERNEL_OOM = re.compile(r"task_memcg=(?P<cgroup>[^,]+),task=(?P<task>.*?),pid=(?P<pid>\d+)")
+_ENDING = re.compile(r"(Main|Control) process exited, code=(exited|killed|dumped), status=(\d+)/(\w+)")
+_FIRST_OWN_STATUS = 200  # systemd's names for lower exit statuses, such as FAILURE, are only guesses.
 _TIME_OF_DAY = re.compile(r"(?<!\d)(\d\d?):(\d\d):(\d\d)(?![\d:])")
 _NOT_ERROR_LOG = re.compile(r"access|slow|audit|\.(?:\d+|gz|xz|zst)$")
 _DAY_S = 86_400
@@ -54,6 +56,18 @@ class Journal(NamedTuple):
     out_of_memory: str = ""  # The unit that was killed for lack of memory.
     exit: str = ""  # The last statement of systemd about a process that has ended abnormally.
     is_killed: bool = False  # That process has received SIGKILL. `lines` begins afterwards.
+
+
+class KernelKill(NamedTuple):
+    """A process that the kernel has killed for lack of memory."""
+
+    program: str
+    pid: int
+    cgroup: str  # Without memory accounting for each unit, this is the group of a slice or of the host.
+
+    def concerns(self, cgroups: Collection[str], pids: Collection[int]) -> bool:
+        """Return whether the process was among `pids`, or in a group whose path has one of `cgroups`."""
+        return self.pid in pids or any(f"/{cgroup}/" in f"{self.cgroup}/" for cgroup in cgroups)
 
 
 async def read_journal(run: Run, selection: Sequence[str], period: Period) -> Journal:
@@ -84,9 +98,9 @@ def parse_journal(output: str) -> Journal:
         elif entry.get("MESSAGE_ID") == _OOM_KILL_ID or entry.get("UNIT_RESULT") == "oom-kill":
             journal = journal._replace(out_of_memory=unit)
         elif ending == ("killed", "9"):
-            journal = journal._replace(lines=[], exit=text, is_killed=True)
+            journal = journal._replace(lines=[], exit=_describe_ending(unit, text), is_killed=True)
         elif ending[0] and ending not in _NORMAL_ENDINGS and entry.get("COMMAND") != "ExecStop":
-            journal = journal._replace(exit=text, is_killed=False)
+            journal = journal._replace(exit=_describe_ending(unit, text), is_killed=False)
     return journal
 
 
@@ -98,15 +112,23 @@ def _decode_field(value: object) -> str | None:
     return value if isinstance(value, str) else None
 
 
-async def find_kernel_kill(run: Run, cgroups: Collection[str], period: Period) -> str:
-    """Return the program that the kernel has killed for lack of memory in one of `cgroups`, or "".
+def _describe_ending(unit: str, text: str) -> str:
+    """Return systemd's report about the end of a process as a sentence, or unchanged if it is unknown."""
+    if (found := _ENDING.search(text)) is None:
+        return text
+    role, code, status, name = found.groups()
+    process = f"the {role.lower()} process of {unit}"
+    if code != "exited":
+        return f"{process} was killed by SIG{name}"
+    return f"{process} exited with status {status}" + (
+        f" ({name})" if int(status) >= _FIRST_OWN_STATUS else ""
+    )
 
-    A control group is given by the last components of its path. Raise CommandFailed or OSError on failure.
-    """
-    for kill in _KERNEL_OOM.finditer(await _run_journalctl(run, period, "--dmesg", "--output=cat")):
-        if any(f"/{cgroup}/" in f"{kill['cgroup']}/" for cgroup in cgroups):
-            return kill["task"]
-    return ""
+
+async def list_kernel_kills(run: Run, period: Period) -> list[KernelKill]:
+    """Return the kills for lack of memory in the kernel's log. May raise CommandFailed or OSError."""
+    kills = _KERNEL_OOM.finditer(await _run_journalctl(run, period, "--dmesg", "--output=cat"))
+    return [KernelKill(kill["task"], int(kill["pid"]), kill["cgroup"]) for kill in kills]
 
 
 def list_log_locations(units: Sequence[str]) -> list[Path]:

@@ -32,7 +32,7 @@ from agent.services.diagnosis.findings import NO_SPACE, Findings, select_cause
 from agent.services.diagnosis.investigation import JOURNAL_DELAY_S, Investigator, Subject
 from agent.services.diagnosis.logs import Period
 from agent.services.diagnosis.sharing import SharedCauses
-from agent.system import causes
+from agent.system import causes, procfs
 from agent.system.causes import Cause
 from recovery_kits.contract import Kit, ProvidesStorage, ServesClients
 from recovery_kits.sdk.traces import LeavesTraces, Traces
@@ -85,6 +85,8 @@ class DiagnosisMonitor:
         self._ended = dict[
             Tag, tuple[_Episode, float]
         ]()  # Each with the monotonic time at which it is dropped.
+        # The kernel's count of kills for lack of memory, by the tag and the time of each latest start.
+        self._oom_kills = dict[tuple[Tag, float], int]()
         self._slots = asyncio.Semaphore(MAX_CONCURRENT)
         self._changed = asyncio.Event()
         self.shared = SharedCauses(context)
@@ -95,6 +97,7 @@ class DiagnosisMonitor:
             group.create_task(self._share())
             while True:
                 self._activity.needs_attention.clear()
+                self._note_starts()
                 for tag in sorted(self._activity.take_noteworthy()):
                     self._episodes.setdefault(tag, _Episode())
                 for tag, episode in list(self._episodes.items()):
@@ -104,6 +107,12 @@ class DiagnosisMonitor:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(POLL_INTERVAL_S if self._episodes or self._ended else None):
                         await self._activity.needs_attention.wait()
+
+    def _note_starts(self) -> None:
+        starts = self._activity.starts.items()
+        if starts != self._oom_kills.keys():
+            count = procfs.count_oom_kills()
+            self._oom_kills = {start: self._oom_kills.get(start, count) for start in starts}
 
     async def _share(self) -> None:
         while True:
@@ -260,6 +269,9 @@ class DiagnosisMonitor:
             has_failed=result is None or (resource.has_failed and result.outcome in _FAILURES),
             out_of_memory=subject.traces.out_of_memory,
         )
+        before = self._oom_kills.get((subject.tag, self._activity.starts.get(subject.tag, 0.0)))
+        if findings.is_start and before is not None:
+            findings.has_oom_kills = procfs.count_oom_kills() > before
         # The output of systemctl only refers to the journal.
         if not subject.traces.units and _is_application(self._kits()[subject.tag], resource):
             findings.lines = [line.text for line in self._activity.output(subject.tag) if line.time >= since]
