@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from agent.api.analysis import health
 from agent.api.reports import Advice, CauseEntry, Explained, ResourceOnNode, Statement, StatusReport
 from agent.api.reports.status import ClientPathView
+from tests.api.analysis.test_cause_wording import LOW
 from tests.api.example_reports import hierarchy, resources, status
 from tests.api.verdict_cases import CASES
 from tests.console.browser_pages import THEMES_AND_LANGUAGES, ConsolePage, page_problems
@@ -108,6 +109,17 @@ def test_retries_on_two_nodes_are_one_folded_entry(node: Node, browser: Any, mon
     assert page.locator(".events li").count() == 6
     page.close()
     assert window.errors == []
+
+
+@pytest.mark.parametrize("is_explained", [True, False])
+def test_low_space_is_a_further_step_only_if_the_cause_is_another_filesystem(
+    node: Node, browser: Any, monkeypatch, *, is_explained: bool
+) -> None:
+    entry = replace(DISK_FULL, explains=Explained(warnings=[LOW.text] if is_explained else []))
+    report(node, monkeypatch, replace(outage(), filesystems=[LOW]), entry)
+    window = ConsolePage(browser, node, locale="en-GB")
+    assert (f"from {LOW.path}" in window.page.inner_text(".todo")) is not is_explained
+    window.page.close()
 
 
 def test_second_fault_has_its_own_entry_and_advice(node: Node, browser: Any, monkeypatch) -> None:

@@ -18,7 +18,6 @@ from agent.system.aws_access import AccessFailure
 from agent.system.readiness_checks import CheckId
 
 _ADVICE = {
-    aws_access.DENIED: "restore-policy",
     aws_access.ROLE_DENIED: "restore-role",
     aws_access.FORBIDDEN: "lift-scp",
     aws_access.NO_CREDENTIALS: "restore-credentials",
@@ -58,8 +57,15 @@ class _AwsFaults:
         # The first call stands for all, because a removed policy denies dozens.
         error = f"{failure.operation}: {failure.code}" if failure.operation else failure.code
         fault.cause = finding(kind, nodes=fault.nodes, code=fault.cause.values.get("code", error))
-        fault.advice = Advice(id=_ADVICE[kind], values={"nodes": fault.nodes})
+        fault.advice = self._advise(kind, fault.nodes)
         return fault
+
+    def _advise(self, kind: str, nodes: list[str]) -> Advice:
+        if kind != aws_access.DENIED:
+            return Advice(id=_ADVICE[kind], values={"nodes": nodes})
+        if command := self._symptoms.status.aws_setup_command:
+            return Advice(id="restore-policy", command=command)
+        return Advice(id="attach-policy", command="kage iam-policy --with-doctor")
 
 
 def explain_aws(symptoms: Symptoms) -> None:

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from agent.api.analysis.aws_causes import explain_aws
 from agent.api.analysis.client_causes import explain_client_paths, explain_pools, explain_stalls
+from agent.api.analysis.inconclusive_causes import explain_inconclusive
 from agent.api.analysis.lookup import find_label
 from agent.api.analysis.node_causes import explain_absences, explain_arbiter
 from agent.api.analysis.resource_causes import explain_resources
@@ -94,6 +95,7 @@ def find_causes(status: StatusReport, health: HealthReport, evidence: Evidence) 
     if not (status.removed_by or status.may_be_clone):  # Such a node knows nothing about the others.
         explain_aws(symptoms)
         explain_resources(symptoms)
+        explain_inconclusive(symptoms)
         explain_absences(symptoms)
         explain_arbiter(symptoms)
         explain_pools(symptoms)
@@ -218,15 +220,19 @@ def _list_reasons(symptoms: Symptoms) -> None:
 
 
 def _add_reason(symptoms: Symptoms, view: HierarchyView, reason: Saying) -> None:
+    shown = reason
+    if reason.id == "inconclusive":  # Facts may explain some of the checks.
+        explained = {tag for fault in symptoms.faults if view.owner in fault.nodes for tag in fault.tags}
+        shown = replace(reason, values={"tags": sorted(reason.values["tags"], key=explained.__contains__)})
     node = str(reason.values.get("node", ""))
     advice = first_advice(view, *_REMEDIES.get(reason.id, ("look", "wait")), node=node)
     if reason.id == "node-maintenance":
         advice = Advice(id="end-maintenance", values={"name": node}, command=f"kage maintenance off {node}")
-    fault = _find_or_add(symptoms, reason.id, _describe_reason(view, reason), advice)
+    fault = _find_or_add(symptoms, reason.id, _describe_reason(view, shown), advice)
     fault.nodes += filter(None, [node])
     symptoms.claim_reasons(fault, view, reason.__eq__)
     if reason.id == "inconclusive":
-        fault.tags += reason.values["tags"][:1]
+        fault.tags += shown.values["tags"][:1]
     if reason.id == "unfit":
         conditions = symptoms.find_conditions(*_DISQUALIFYING_CONDITIONS)
         symptoms.claim_problems(fault, [item for item in conditions if list_nodes(item) == [node]], show=True)

@@ -13,11 +13,10 @@ from agent.api.analysis.symptoms import (
     describe_headline,
     describe_problem,
     finding,
-    first_advice,
     headline_of,
     list_nodes,
 )
-from agent.api.reports import HierarchyView, Problem, Statement
+from agent.api.reports import Advice, HierarchyView, Problem, Statement, Values
 
 # The problems of one pool, with each one before those that it can cause.
 _POOL_PROBLEMS = (
@@ -88,7 +87,12 @@ def explain_client_paths(symptoms: Symptoms) -> None:
         is_needed = interrupts_service(view.resources, [failed.tag])
         key = str((view.owner, nodes, failed.why, is_needed))
         if key not in alike:
-            advice = first_advice(view, "repair-client-path")
+            values: Values = {
+                "tag": cause.values["label"],
+                "address": failed.address,
+                "node": view.owner or "",
+            }
+            advice = Advice(id="open-firewall" if answers_owner else "repair-client-path", values=values)
             alike[key] = symptoms.add_fault("client-path", cause, advice, [view.owner or ""])
         fault = alike[key]
         fault.tags.append(failed.tag)

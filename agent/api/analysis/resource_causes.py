@@ -32,6 +32,8 @@ _ADVICE = {
     causes.PORT_TAKEN: "free-port",
     causes.CERTIFICATE_EXPIRED: "renew-certificate",
 }
+# This advice ends with a retry. Each has a variant for the time in which the cluster itself is retrying.
+_RETRIES = frozenset({*_ADVICE.values(), "fix-cause"})
 # A failure on another node than the owner can lead to these headlines.
 _AFTERMATH = frozenset({"failing-over", "starting", "stopped", "not-in-service", "waiting"})
 # The effect of an entry says the same as these headlines.
@@ -157,12 +159,12 @@ def _belongs_to(found: Cause, group: Sequence[Cause], view: HierarchyView) -> bo
     return any(
         other.nodes == found.nodes
         and other.hierarchy == view.name
-        and _are_related(view, found.tag, other.tag)
+        and are_related(view, found.tag, other.tag)
         for other in group
     )
 
 
-def _are_related(view: HierarchyView, tag: str, other: str) -> bool:
+def are_related(view: HierarchyView, tag: str, other: str) -> bool:
     """Return whether one of two resources depends on the other, even indirectly."""
     for top, bottom in ((tag, other), (other, tag)):
         needed = {top}
@@ -183,6 +185,8 @@ def _add_fault(symptoms: Symptoms, group: Sequence[Cause], views: dict[str, Hier
     if advice.id == "make-room" and all(_has_room_again(symptoms.status, found) for found in alike):
         cause = replace(cause, id="was-full")
         advice = replace(advice, id="has-room")
+    elif advice.id in _RETRIES and _is_being_recovered(view, alike):
+        advice = replace(advice, id=f"{advice.id}-recovering")
     fault = symptoms.add_fault(lead.id, cause, advice, nodes)
     if lead.is_fact:
         fault.add_consequence(_describe_evidence(lead, view, nodes))
@@ -202,6 +206,13 @@ def _add_fault(symptoms: Symptoms, group: Sequence[Cause], views: dict[str, Hier
         fault.effect = finding("impaired", name=view.name, label=find_label(view, lead.tag))
     elif names and lead.id == causes.CHECK_ANSWER:  # The application runs, but gives wrong answers.
         fault.effect = finding("not-serving", names=names)
+
+
+def _is_being_recovered(view: HierarchyView, alike: Sequence[Cause]) -> bool:
+    """Return whether the owner is restarting a failed resource, and has not given up before."""
+    tags = {found.tag for found in alike if found.nodes == [view.owner]}
+    states = (resource.nodes[view.owner or ""] for resource in view.resources if resource.tag in tags)
+    return view.shared_fault is None and any(state.action == "recover" for state in states)
 
 
 def _has_room_again(status: StatusReport, cause: Cause) -> bool:
@@ -227,6 +238,10 @@ def describe_diagnosis(cause: Cause, view: HierarchyView, nodes: list[str]) -> S
     """Return a node's diagnosis as a clause that names `nodes`."""
     frame = "cause-on" if cause.is_fact else "cause-waiting" if cause.is_waiting else "cause-of"
     values: Values = {**cause.values, "nodes": nodes, "label": find_label(view, cause.tag)}
+    target, separator, why = str(values.get("answer", "")).partition(": ")
+    if cause.id == causes.CHECK_ANSWER and separator:
+        values |= {"target": target, "why": why}
+        return Statement(section="cause", id="check-fails", values=values, frame=frame)
     return Statement(section="cause", id=cause.id, values=values, frame=frame)
 
 

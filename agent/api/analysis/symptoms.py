@@ -11,6 +11,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 
+from msgspec.structs import replace
+
+from agent.api.analysis.lookup import find_label
 from agent.api.analysis.service_state import INTERRUPTED, SERVING, has_standby, list_willing, service_state
 from agent.api.analysis.verdict import CHECK_SERVICE, hierarchy_health
 from agent.api.reports import (
@@ -23,8 +26,10 @@ from agent.api.reports import (
     Saying,
     Statement,
     StatusReport,
+    Values,
 )
 from agent.api.reports.evidence import Evidence
+from agent.system.causes import DISK_FULL, NO_INODES
 
 WORST_FIRST = ("down", "unknown", "degraded", "healthy")
 # The reasons that keep a node from taking over.
@@ -115,7 +120,8 @@ class Symptoms:
                 del reasons[index]
                 fault.reasons.setdefault(hierarchy.name, []).append(index)
                 if show:
-                    fault.add_consequence(describe_reason(reason))
+                    labelled = replace(reason, values=_with_labels(hierarchy, reason.values))
+                    fault.add_consequence(describe_reason(labelled))
 
     def claim_headline(self, fault: Fault, hierarchy: HierarchyView, *, show: bool = False) -> None:
         """Assign a hierarchy's headline to a fault. With `show`, it becomes a consequence."""
@@ -136,6 +142,8 @@ class Symptoms:
             warnings = [str(problem.values["text"]) for problem in problems if problem.id == "warning"]
             if any(problem.id == "no-arbiter" for problem in problems):  # Its warning has no problem.
                 warnings += [view.text for view in self.status.conditions if view.kind == "arbiter-trouble"]
+            if fault.kind in {DISK_FULL, NO_INODES}:
+                warnings += self._list_space_warnings(fault, services)
             if services:
                 yield CauseEntry(
                     kind=fault.kind,
@@ -153,6 +161,18 @@ class Symptoms:
                         tags=list(dict.fromkeys(fault.tags)),
                     ),
                 )
+
+    def _list_space_warnings(self, fault: Fault, services: Collection[str]) -> list[str]:
+        """Return the warnings about the filesystem that a fault names as full."""
+        own = [
+            view
+            for view in self.status.filesystems
+            if (view.hierarchy in services if view.hierarchy else view.node in fault.nodes)
+        ]
+        named = [view for view in own if view.path == fault.cause.values["path"]]
+        # A filesystem with several mount points is measured at only one of them.
+        aliases = [view for view in own if view.hierarchy and view.is_exhausted]
+        return [view.text for view in named or aliases if view.text]
 
     def _describe_effect(self, fault: Fault) -> Statement | None:
         """Return the most serious effect of a fault on the hierarchies, or None if it has none."""
@@ -232,7 +252,18 @@ def advice_for(problem: Problem) -> Advice | None:
 def describe_headline(hierarchy: HierarchyView) -> Statement:
     """Return a hierarchy's headline as a statement."""
     headline = headline_of(hierarchy)
-    return Statement(section="headline", id=headline.id, values={**headline.values, "name": hierarchy.name})
+    values: Values = {**_with_labels(hierarchy, headline.values), "name": hierarchy.name}
+    return Statement(section="headline", id=headline.id, values=values)
+
+
+def _with_labels(hierarchy: HierarchyView, values: Values) -> Values:
+    """Return the values of a message with each resource named as in a cause, rather than by its tag."""
+    labelled = dict(values)
+    if "tag" in values:
+        labelled["tag"] = find_label(hierarchy, str(values["tag"]))
+    if "tags" in values:
+        labelled["tags"] = [find_label(hierarchy, tag) for tag in values["tags"]]
+    return labelled
 
 
 def describe_reason(reason: Saying, frame: str = "", **more: str | list[str]) -> Statement:

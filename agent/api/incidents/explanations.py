@@ -83,7 +83,8 @@ class Explainer:
         entry = self._find_entry(why)
         if entry is not None and self._advice is None:
             self._advice = self._find_advice(entry)
-        if entry is not None and entry.kind not in _QUOTING_KINDS and not classify(why) & _SELF_EXPLANATORY:
+        is_plain = classify(why) & _SELF_EXPLANATORY and why.get("condition") not in causes.FACTS
+        if entry is not None and entry.kind not in _QUOTING_KINDS and not is_plain:
             return translate(_render(entry.cause))
         return self.describe_resource(why)
 

@@ -9,8 +9,11 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from agent.api.analysis import service_state as service
+from agent.api.analysis.cause_text import statement_text
 from agent.api.analysis.health import DOWN, UNKNOWN, compute_health
+from agent.api.analysis.inconclusive_causes import find_expired_certificate
 from agent.api.analysis.lookup import find_hierarchy, is_left_running, stopped_resources
+from agent.api.analysis.resource_causes import describe_diagnosis
 from agent.api.analysis.verdict import REACHABLE, with_verdicts
 from agent.api.incidents.faults import ACCESS_CHECKS, Fault, FaultKind, list_explained
 from agent.api.reports import HierarchyOnNode, HierarchyView, NodeView, Problem, StatusReport
@@ -50,6 +53,7 @@ class Observation(NamedTuple):
     is_certain: bool = True
     stranded: Phrase | None = None  # the cause, if the reachable nodes have only stale replicas
     faults: Sequence[Fault] = ()  # for a missing standby, the separate faults of the nodes
+    is_running: bool = False  # whether the resources run despite the fault, so an interruption is another one
 
 
 REMOVED = Observation(State.OFF, message("incident-removed"))
@@ -73,7 +77,7 @@ def observe(status: StatusReport, evidence: Evidence) -> dict[Subject, Observati
     for hierarchy in status.hierarchies:
         unordered = replace(hierarchy, awaited=[])
         if service.service_state(status, hierarchy) == service.SERVING:
-            outage = _observe_serving(status.node, hierarchy, problems, evidence)
+            outage = _observe_serving(status, hierarchy, problems, evidence)
             standby = _observe_standby(unhindered, unordered)
         else:
             outage = _observe_interruption(status, hierarchy)
@@ -152,9 +156,10 @@ def describe_condition(node: str, kind: str, text: str) -> Phrase:
 
 
 def _observe_serving(
-    me: str, hierarchy: HierarchyView, problems: Sequence[Problem], evidence: Evidence
+    status: StatusReport, hierarchy: HierarchyView, problems: Sequence[Problem], evidence: Evidence
 ) -> Observation:
     """Return the state of a hierarchy whose resources run, but whose load balancer may lack backends."""
+    me = status.node
     owner = [hierarchy.owner or ""]
     own = {problem.id: problem for problem in problems if problem.service == hierarchy.name}
     if (empty := own.get("no-backends")) is not None:
@@ -181,9 +186,24 @@ def _observe_serving(
             if problem.state == DOWN:
                 return Observation(State.FAILED, why, owner, FAILURE_GRACE_S)
             return Observation(State.UNEXPLAINED, why, is_certain=False)
+    if (expired := _observe_certificates(status, hierarchy)) is not None:
+        return expired
     if "backends-unknown" in own or any(path.state == "pending" for path in hierarchy.client_paths):
         return _PENDING
     return Observation(State.OK, nodes=owner)
+
+
+def _observe_certificates(status: StatusReport, hierarchy: HierarchyView) -> Observation | None:
+    """Return the state of a running hierarchy whose clients get an expired certificate, or else None."""
+    if (cause := find_expired_certificate(status, hierarchy)) is None:
+        return None
+    if hierarchy.maintenance is not None:
+        return _IN_MAINTENANCE
+    text = statement_text(describe_diagnosis(cause, hierarchy, cause.nodes))
+    why = describe_condition(cause.nodes[0], cause.id, text)
+    # As with a condition, only the owner opens the incident. Some clients may accept the certificate.
+    state = State.FAILED if hierarchy.owner == status.node else State.PENDING
+    return Observation(state, why, is_certain=False, is_running=True)
 
 
 def _observe_interruption(status: StatusReport, hierarchy: HierarchyView) -> Observation:

@@ -201,7 +201,7 @@ class Explained(msgspec.Struct, frozen=True, kw_only=True):
     """The parts of a status report that an entry of `health.causes` accounts for, and a display may fold."""
 
     problems: list[int] = []  # Indexes into `health.problems`.
-    warnings: list[str] = []  # Entries of `warnings`.
+    warnings: list[str] = []  # Entries of `warnings`, and texts of `filesystems`.
     reasons: dict[str, list[int]] = {}  # Indexes into `verdict.why`, by hierarchy.
     tags: list[str] = []  # The resources whose `why` and failed client paths repeat the cause.
 
@@ -393,6 +393,7 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True):
     # What each node has found out about its failing, recovering or waiting resources, since 0.7.0. An entry
     # has one node and one resource, and lasts until the fault is over.
     diagnoses: list[Cause] = []
+    aws_setup_command: str = ""  # Empty unless `kage init` has created the cluster on AWS. Since 0.7.0.
     health: HealthReport | None = None  # None in the response to `GET /v1/status`, which queries no peer.
 
 

@@ -49,6 +49,7 @@ from agent.api.views.topology import topology_report
 from agent.api.views.upgrade_plan import plan_upgrade
 from agent.api.views.warnings import status_conditions, status_warnings
 from agent.comm.rpc import PeerUnavailableError
+from agent.config.aws_setup import find_setup_command
 from agent.config.model import Config
 from agent.config.redaction import resource_parameters
 from agent.config.resolve.workers import is_worker
@@ -122,6 +123,7 @@ class Facade:
             closing_rules=_closing_rules(agent.config),
             filesystems=self._services.space.views() if self._services.space is not None else [],
             diagnoses=self._services.diagnosis.shared.list_all() if self._services.diagnosis else [],
+            aws_setup_command=find_setup_command(agent.config),
         )
 
     def changes(self) -> object:

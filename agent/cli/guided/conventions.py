@@ -15,7 +15,7 @@ from ipaddress import ip_address, ip_interface
 from pathlib import Path
 
 from agent.aws.partitions import partition_of
-from agent.config import records
+from agent.config import aws_setup, records
 from agent.config.model import Address
 from agent.config.ports import CLUSTER_PORT
 from agent.config.tables import PRESETS
@@ -23,7 +23,7 @@ from agent.config.toml.positions import quoted, show_key
 from recovery_kits.contract import Permission
 
 COMM_PATH = "main"
-SECOND_PATH = "second"
+SECOND_PATH = aws_setup.SECOND_PATH
 WATCHDOG_DEVICE = Path("/dev/watchdog")
 # The watchdog resets a host that stalls for about `dead_after`, and a busy host can stall for seconds.
 DEFAULT_PRESET = "conservative"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Collection
 
 from agent.api.reports import StatusReport
 from agent.cli.ui.language import language
@@ -12,13 +13,13 @@ from agent.system.filesystem_view import FilesystemView
 from agent.system.sizes import format_bytes
 
 
-def space_warnings(report: StatusReport) -> list[Row]:
-    """Render a warning for each filesystem that is low on space or inodes."""
+def space_warnings(report: StatusReport, omit: Collection[str] = ()) -> list[Row]:
+    """Render a warning for each filesystem that is low on space or inodes, unless `omit` has its text."""
     catalogue = texts(language())
     return [
         Row((Cell(f"warning: {catalogue.render_event(view.phrase, view.text)}", "yellow"),))
         for view in _list_in_scope(report)
-        if view.text
+        if view.text and view.text not in omit
     ]
 
 

@@ -18,6 +18,7 @@ from agent.api.analysis.verdict import (
     verdict_sentence,
 )
 from agent.api.reports import (
+    CauseEntry,
     HealthReport,
     HierarchyView,
     NodeView,
@@ -62,6 +63,7 @@ class _Omitted(IntEnum):
     LAST_TREE = auto()
     FURTHER_CONSEQUENCES = auto()
     REMARKS = auto()
+    EXCESS = auto()  # With one fault, whatever still exceeds `MAX_WORDS`.
 
 
 def status_page(
@@ -87,7 +89,7 @@ def status_page(
     page: Page = []
     for omitted in _Omitted:
         page = _fault_page(report, health, omitted, terminal=terminal, mirrors=mirrors)
-        if not shorten or len(render_plain(page).split()) <= max_words:
+        if not shorten or _count_words(page) <= max_words:
             break
     return page
 
@@ -111,25 +113,54 @@ def _fault_page(
         if view.name not in names or (view.verdict.headline or view.verdict).id == "in-service":
             brief = replace(view, verdict=replace(view.verdict, why=[]))
             page.append(_verdict(report, brief if omitted >= _Omitted.REMARKS else view))
-    page += [*health_rows(replace(health, problems=[])), Row()]
+    explained = {text for entry in health.causes for text in entry.explains.warnings}
     warnings = _warnings(report, with_notes=omitted < _Omitted.NOTES)
-    page += [_header(report), *space_warnings(report), *warnings]
+    page += [Row(), _header(report), *space_warnings(report, explained), *warnings]
     if omitted < _Omitted.NODE_TABLE:
         page += [Row(), _comm_table(report, terminal=terminal)]
     if omitted < _Omitted.SPACE_TABLE:
         page += space_table(report)
+    for view in _select_trees(report, names, omitted):
+        page += _hierarchy_rows(report, view, terminal=terminal, mirrors=mirrors)
+    footer = list[Row]()
+    if steps := [advice_text(advice, report.node, language()) for advice in last_resorts]:
+        footer += [Row(), *(Row((Cell(step, "yellow"),)) for step in steps[: 1 if is_terse else None])]
+    if omitted > _Omitted.NOTES and report.hierarchies:
+        footer += [Row(), Row((Cell(texts(language()).page["status-folded"], "dim"),))]
+    if omitted >= _Omitted.EXCESS and len(health.causes) == 1:
+        return [*_cut_page(page, health.causes[0], report.node, MAX_WORDS - _count_words(footer)), *footer]
+    return [*page, *footer, *_closing_rows(report)]
+
+
+def _select_trees(report: StatusReport, affected: Sequence[str], omitted: _Omitted) -> list[HierarchyView]:
     trees = report.hierarchies
     if omitted >= _Omitted.UNAFFECTED_TREES:
-        trees = [view for view in trees if view.name in names]
+        trees = [view for view in trees if view.name in affected]
     if omitted >= _Omitted.FURTHER_TREES:
-        trees = [view for view in trees if view.name == names[0] and omitted < _Omitted.LAST_TREE]
-    for view in trees:
-        page += _hierarchy_rows(report, view, terminal=terminal, mirrors=mirrors)
-    if steps := [advice_text(advice, report.node, language()) for advice in last_resorts]:
-        page += [Row(), *(Row((Cell(step, "yellow"),)) for step in steps[: 1 if is_terse else None])]
-    if omitted > _Omitted.NOTES and report.hierarchies:
-        page += [Row(), Row((Cell(texts(language()).page["status-folded"], "dim"),))]
-    return [*page, *_closing_rows(report)]
+        trees = [view for view in trees if view.name == affected[0] and omitted < _Omitted.LAST_TREE]
+    return trees
+
+
+def _count_words(page: Page) -> int:
+    return len(render_plain(page).split())
+
+
+def _cut_page(page: Page, entry: CauseEntry, seen_from: str, max_words: int) -> Page:
+    """Return the sentence and the advice of a page's only entry, and as many further rows as fit."""
+    rows = cause_rows(entry, seen_from, 0)
+    if _count_words(rows) > max_words:  # The effect may list any number of services.
+        rows = cause_rows(replace(entry, effect=None), seen_from, 0)
+    room = max_words - _count_words(rows)
+    if room < 0:
+        (sentence,) = rows[0].cells
+        rows[0] = Row((Cell(" ".join(sentence.text.split()[:room]) + "…", sentence.style),))
+    kept: list[Grid | Row] = [*rows]
+    for row in page[len(rows) :]:
+        words = _count_words([row])
+        if words <= room:
+            kept.append(row)
+            room -= words
+    return kept
 
 
 def _full_page(report: StatusReport, *, terminal: bool, mirrors: Sequence[MirrorReport]) -> Page:

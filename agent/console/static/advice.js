@@ -90,8 +90,7 @@ export function Advice({ model, hierarchy }) {
   const remedies = causes(status).map(({ advice }) => advice).filter(Boolean);
   const symptoms = symptomAdvice(status, hierarchy);
   const isFolded = Boolean(lead?.advice);
-  const isCause = ({ values }) => isFolded && values.path === lead.cause.values.path;
-  const all = steps([...remedies, ...(isFolded ? [] : symptoms), ...spaceAdvice(status).filter((advice) => !isCause(advice))]);
+  const all = steps([...remedies, ...(isFolded ? [] : symptoms), ...spaceAdvice(status, ({ text }) => !isExplained(status, "warnings", text))]);
   const todo = all.filter(({ key, advice }) => advice.id !== "wait" && !(isFolded && key === stepKey(lead.advice)));
   const folded = steps(isFolded ? [...spaceAdvice(status), ...symptoms] : []).filter(({ key, advice }) => advice.id !== "wait" && !all.some((step) => step.key === key));
   const hasWork = todo.length + tasks.length > 0;

@@ -37,7 +37,7 @@ export function causeText({ effect, cause }) {
 /** Return the consequences of an entry as sentences. */
 export const consequenceTexts = ({ consequences }) => consequences.map((statement) => t("sentence", { text: capitalize(statementText(statement), statement) }));
 
-/** Return whether an entry accounts for the item `key` of `part`, which is "problems" or "tags". */
+/** Return whether an entry accounts for the item `key` of `part`, which is "problems", "warnings" or "tags". */
 export const isExplained = (status, part, key) => causes(status).some(({ explains }) => explains[part].includes(key));
 
 /** Return the reasons of a hierarchy's verdict for which no entry accounts, such as a standby that can take over. */

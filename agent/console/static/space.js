@@ -11,8 +11,8 @@ function Filesystem({ view, now }) {
   return html`<div>${text}${!view.is_current && html` <span class="soft nb">${t("space-as-of", { time: moment(view.measured_time, now) })}</span>`}</div>`;
 }
 
-/** Return the advice for each filesystem that is low. The command is left out unless the filesystem is known to be mounted. */
-export const spaceAdvice = ({ filesystems = [] }) => filesystems.filter(({ text }) => text).map(({ path, node, phrase, is_current: isCurrent }) => ({
+/** Return the advice for each filesystem that is low and that `isWanted` accepts. The command is left out unless the filesystem is known to be mounted. */
+export const spaceAdvice = ({ filesystems = [] }, isWanted = () => true) => filesystems.filter((view) => view.text && isWanted(view)).map(({ path, node, phrase, is_current: isCurrent }) => ({
   id: "free-space", values: { path, node }, node,
   command: isCurrent && (phrase?.id === "inodes-low" ? sh`du -x --inodes --max-depth=2 ${path}` : sh`du -xh --max-depth=2 ${path}`),
 }));

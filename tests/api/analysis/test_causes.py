@@ -176,7 +176,9 @@ CASES = {
         "kage ready groupware",
     ),
     "firewall": Case(
-        with_paths("ok", "failed"), "but not from db-02 (timed out), which points to a firewall", "firewalls"
+        with_paths("ok", "failed"),
+        "but not from db-02 (timed out), which points to a firewall",
+        "the firewall",
     ),
     "silent address": Case(
         with_paths("failed", "failed"), f"10.1.0.10:80 from {BOTH} (timed out)", "listens"

@@ -299,7 +299,7 @@ def test_arbiter_outage_degrades_a_cluster_without_hierarchies() -> None:
         await virtual.start(cluster_toml("ab", hierarchies={}))
         await asyncio.sleep(15)
         printed = (await virtual["a"].kage("status")).stdout
-        assert "Health: degraded" in printed
+        assert printed.startswith("Degraded: ")
         assert english("advice.reach-arbiter", node="a") in printed
         virtual.arbiter.is_down = False
         await asyncio.sleep(15)

@@ -71,7 +71,7 @@ def check_disk(cluster: Cluster) -> None:
     outside("umount shared; e2fsck -p images/data || test $? = 1; mount -o loop images/data shared")(cluster)
     for node in cluster.boxes:
         cluster.boot(node)
-    if not eventually(lambda: "Health:" in cluster.read_status(OWNER), 120, 2):
+    if not eventually(lambda: "seen from" in cluster.read_status(OWNER), 120, 2):
         raise StepError("the agent has not started")
 
 
