@@ -303,8 +303,11 @@ class IncidentTracker:
         if not self._is_open(subject) or (failure and self._is_explained(subject, failure.why)):
             watch.has_recovered = False  # Whatever else this failure leads to is no new fault.
             watch.relapse = None
+        elif seen.is_running and failure is None and self._is_explained(subject, seen.why):
+            watch.has_recovered = True
+            watch.relapse = None
         elif seen.state not in (*_WELL, State.PENDING):
-            if watch.has_recovered and watch.relapse is None:
+            if (watch.has_recovered or seen.is_running) and watch.relapse is None:
                 watch.relapse = self._begin_episode(subject, watch, seen)
         elif failure is None:
             watch.relapse = None

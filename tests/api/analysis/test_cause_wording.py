@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from agent.api.analysis.cause_text import cause_sentence, statement_text
 from agent.api.analysis.health import Evidence
 from agent.api.analysis.verdict import advice_text
-from agent.api.reports import ResourceOnNode, StatusReport
+from agent.api.reports import Advice, ResourceOnNode, StatusReport
 from agent.cli.ui.status import MAX_WORDS
 from agent.i18n import LANGUAGES
 from agent.system import causes
@@ -52,6 +52,20 @@ def advice_of(report: StatusReport, evidence: Evidence | None = None, language: 
 
 def with_states(states: dict[str, ResourceOnNode], *diagnoses: causes.Cause) -> StatusReport:
     return replace(status(hierarchy(tree=resources(RUNNING | states))), diagnoses=[*diagnoses])
+
+
+def list_further_advice() -> list[Advice]:
+    """Return the advice during a recovery, for an inconclusive check, and for a guided cluster on AWS."""
+    values = {"path": "/srv", "port": "80", "unit": "db", "program": "nc", "pid": "7", "target": "shop"}
+    reports = [
+        with_states({DATABASE: state}, diagnosis(id_, "db-01", DATABASE, line="typo", **values))
+        for state in (replace(FAILED, action="recover"), INCONCLUSIVE)
+        for id_ in (*causes.FACTS, causes.LOG_LINE)
+    ]
+    denied = CASES["denied"]
+    entries = [entry for report in reports for entry in health_of(report).causes]
+    entries += health_of(replace(denied.report, aws_setup_command="kage"), denied.evidence).causes
+    return [entry.advice for entry in entries if entry.advice]
 
 
 def test_inconclusive_check_of_a_full_filesystem_belongs_to_the_failure_that_it_has_caused() -> None:

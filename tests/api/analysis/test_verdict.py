@@ -17,6 +17,7 @@ from agent.core.enums import Reason
 from agent.core.phrases import message
 from agent.core.policy.takeover import REPORTED_BLOCKERS
 from agent.i18n import LANGUAGES, texts
+from tests.api.analysis.test_cause_wording import list_further_advice
 from tests.api.analysis.test_causes import list_all_entries
 from tests.api.analysis.test_health import CASES as HEALTH_CASES
 from tests.api.example_reports import status
@@ -70,6 +71,7 @@ def test_every_verdict_message_is_used_and_gets_its_placeholders() -> None:
             view.verdict.headline or view.verdict for view in report.hierarchies if view.verdict
         ]
     said["advice"] += [entry.advice for entry in list_all_entries() if entry.advice]
+    said["advice"] += list_further_advice()
     for language in LANGUAGES:
         for part, sayings in said.items():
             known: dict[str, str] = getattr(texts(language), part)
