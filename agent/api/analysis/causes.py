@@ -46,7 +46,7 @@ from agent.api.reports import (
     StatusReport,
 )
 from agent.api.reports.evidence import Evidence
-from agent.reconfig.rejected_file import CONFIG_FILE, KEY_FILE
+from agent.system.condition_view import CONFIG_FILE, KEY_FILE
 
 # The reasons that describe no fault.
 _REMARKS = frozenset(
