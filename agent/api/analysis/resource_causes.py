@@ -237,12 +237,28 @@ def _claim_readiness(symptoms: Symptoms, fault: Fault, view: HierarchyView, node
 def describe_diagnosis(cause: Cause, view: HierarchyView, nodes: list[str]) -> Statement:
     """Return a node's diagnosis as a clause that names `nodes`."""
     frame = "cause-on" if cause.is_fact else "cause-waiting" if cause.is_waiting else "cause-of"
-    values: Values = {**cause.values, "nodes": nodes, "label": find_label(view, cause.tag)}
+    label = find_label(view, cause.tag)
+    values: Values = {**cause.values, "nodes": nodes, "label": label}
+    for name in values.keys() & {"why", "line"}:
+        values[name] = omit_unit(str(values[name]), label)
+    if cause.id == causes.PORT_TAKEN and len(nodes) > 1:  # Each node has its own process.
+        values.pop("pid", None)
+        return Statement(section="cause", id="port-taken-several", values=values, frame=frame)
     target, separator, why = str(values.get("answer", "")).partition(": ")
     if cause.id == causes.CHECK_ANSWER and separator:
         values |= {"target": target, "why": why}
         return Statement(section="cause", id="check-fails", values=values, frame=frame)
     return Statement(section="cause", id=cause.id, values=values, frame=frame)
+
+
+def omit_unit(text: str, label: str) -> str:
+    """Return a text that follows a resource's label, without the unit's name at its start."""
+    unit = label.partition(" (")[0]
+    if not unit.endswith(".service"):
+        return text
+    name = re.escape(unit)
+    text = re.sub(rf"^the (\w+) process of {name} ", r"its \1 process ", text.removeprefix(f"{unit}: "))
+    return re.sub(rf"^{name} ", "it ", text)
 
 
 def _describe_evidence(cause: Cause, view: HierarchyView, nodes: list[str]) -> Statement:

@@ -14,7 +14,7 @@ from typing import Any
 
 from agent.api.analysis.cause_text import statement_text
 from agent.api.analysis.lookup import find_hierarchy, find_label
-from agent.api.analysis.resource_causes import describe_diagnosis
+from agent.api.analysis.resource_causes import describe_diagnosis, omit_unit
 from agent.api.analysis.verdict import absent_node_advice, advice_text
 from agent.api.incidents.faults import FaultKind, classify
 from agent.api.incidents.observations import describe_failure
@@ -98,11 +98,12 @@ class Explainer:
         known = self._diagnosis
         found = known if known and (known.tag, *known.nodes) == failed else find_diagnosis(self._status, why)
         if found is not None and found.id == causes.OBSERVED:
-            return describe_failure(label, node, str(found.values["why"]))
+            return describe_failure(label, node, omit_unit(str(found.values["why"]), label))
         if found is not None:
             return translate(_render(describe_diagnosis(found, view, [node])))
         if why["id"] == "about":
-            return Phrase({**why, "what": {**why["what"], "tag": label}})
+            reason = omit_unit(why["why"], label) if isinstance(why["why"], str) else why["why"]
+            return Phrase({**why, "what": {**why["what"], "tag": label}, "why": reason})
         return Phrase({**why, "tag": label})
 
     def _find_advice(self, entry: CauseEntry) -> Advice | None:
