@@ -76,6 +76,9 @@ _SECONDARY = re.compile(
     r"(?i)exited with (?:status|code|error)|\] aborting$|\btest failed|^job for |^see \"|action '.*' failed"
     r"|could not start server|may have more information|^\S+@\S+ (?:ERROR|FATAL): "
 )
+_ABOUT_CLIENT = re.compile(r"(?i)\b(?:client|connection|authentication|user|role)\b")
+# A line that only says where in a file the previous message has arisen.
+_LOCATION = re.compile(r"\s*(?:\w+: )?((?:at |in |on )?line \d+ of .*\bfile\b.*)")
 _TRACEBACK = "Traceback (most recent call last):"
 _CHAINS = ("During handling of the above", "The above exception was")
 
@@ -106,6 +109,20 @@ def find_decisive_line(
             best = text
             best_grade = grade
     return best.strip()
+
+
+def find_grave_line(lines: Sequence[str]) -> str:
+    """Return the first line in which a running application reports an exhausted resource or a fatal error.
+
+    An error about one client, or about a setting that a reload has rejected, leaves the application working.
+    """
+    for line in lines[-MAX_LINES:]:
+        text = strip_prefix(make_plain(line))
+        head = text[:MAX_GRADED_CHARS]
+        is_fatal = _FATAL.search(head) and not (SPECIFIC_REASON.search(head) or _ABOUT_CLIENT.search(head))
+        if (is_fatal or _EXHAUSTION.search(head)) and _grade(head) is Grade.DECISIVE:
+            return text.strip()
+    return ""
 
 
 def lead_with(line: str, reason: str, quoted: str) -> str:
@@ -156,6 +173,8 @@ def _grade_lines(texts: Sequence[str]) -> Iterator[tuple[int, Grade, str]]:
             is_handled = index > 0 and re.search(r"\bWARN", texts[index - 1][:MAX_GRADED_CHARS])
             index += len(trace)
             yield index, Grade.NONE if is_handled else Grade.DECISIVE, [text, *roots][-1]
+        elif location := _find_location(text, texts[index + 1 : index + 2]):
+            yield index, Grade.DECISIVE, f"{text} ({location})"
         else:
             grade = _grade(text[:MAX_GRADED_CHARS])
             yield index, grade, _add_details(text, texts[index + 1 : index + 1 + _BANNER_LINES])
@@ -176,6 +195,12 @@ def _grade(text: str) -> Grade:
     if _ERROR.search(text):
         return Grade.ERROR
     return Grade.COMPLAINT if _COMPLAINT.search(text) else Grade.NONE
+
+
+def _find_location(text: str, following: Sequence[str]) -> str:
+    """Return the place in a file that the next line gives for a message other than a warning, or ""."""
+    found = _LOCATION.match("".join(following)[:MAX_GRADED_CHARS])
+    return found[1] if found and not _HARMLESS.search(text[:MAX_GRADED_CHARS]) else ""
 
 
 def _add_details(text: str, following: Sequence[str]) -> str:

@@ -339,6 +339,8 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload, LeavesTraces):
             await self._systemctl(action, [unit.name], verb)
         except KitError as error:
             unit = self._observed[0] = await self._status_or_raise(action)
+            if unit.load == "masked":  # Nothing has run, so the journal has no more to say.
+                raise self.error(action, f"{unit.name} is masked") from error
             reason = await explain_failure(
                 self.tools.run, unit, error.reason.removesuffix("."), is_start=True
             )

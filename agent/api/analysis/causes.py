@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from agent.api.analysis.aws_causes import explain_aws
 from agent.api.analysis.client_causes import explain_client_paths, explain_pools, explain_stalls
-from agent.api.analysis.inconclusive_causes import explain_inconclusive
+from agent.api.analysis.inconclusive_causes import describe_silence, explain_inconclusive
 from agent.api.analysis.lookup import find_label
 from agent.api.analysis.node_causes import explain_absences, explain_arbiter
 from agent.api.analysis.resource_causes import explain_resources
@@ -228,7 +228,10 @@ def _add_reason(symptoms: Symptoms, view: HierarchyView, reason: Saying) -> None
     advice = first_advice(view, *_REMEDIES.get(reason.id, ("look", "wait")), node=node)
     if reason.id == "node-maintenance":
         advice = Advice(id="end-maintenance", values={"name": node}, command=f"kage maintenance off {node}")
-    fault = _find_or_add(symptoms, reason.id, _describe_reason(view, shown), advice)
+    cause = _describe_reason(view, shown)
+    if reason.id == "inconclusive":
+        cause, advice = describe_silence(symptoms.status, view, shown.values["tags"][0]) or (cause, advice)
+    fault = _find_or_add(symptoms, reason.id, cause, advice)
     fault.nodes += filter(None, [node])
     symptoms.claim_reasons(fault, view, reason.__eq__)
     if reason.id == "inconclusive":

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from agent.api.analysis.inconclusive_causes import describe_silence
 from agent.api.analysis.lookup import find_label
 from agent.api.analysis.service_state import interrupts_service
 from agent.api.analysis.symptoms import (
@@ -12,11 +13,14 @@ from agent.api.analysis.symptoms import (
     advice_for,
     describe_headline,
     describe_problem,
+    describe_reason,
     finding,
     headline_of,
     list_nodes,
+    list_reasons,
 )
-from agent.api.reports import Advice, HierarchyView, Problem, Statement, Values
+from agent.api.reports import Advice, ClientPathView, HierarchyView, Problem, Saying, Statement, Values
+from agent.system.causes import CERTIFICATE_EXPIRED
 
 # The problems of one pool, with each one before those that it can cause.
 _POOL_PROBLEMS = (
@@ -86,7 +90,10 @@ def explain_client_paths(symptoms: Symptoms) -> None:
         )
         is_needed = interrupts_service(view.resources, [failed.tag])
         key = str((view.owner, nodes, failed.why, is_needed))
-        if key not in alike:
+        if not answers_owner and (own := _explain_silence(symptoms, view, failed)):
+            key = view.name
+            alike[key] = own
+        elif key not in alike:
             values: Values = {
                 "tag": cause.values["label"],
                 "address": failed.address,
@@ -101,6 +108,32 @@ def explain_client_paths(symptoms: Symptoms) -> None:
             fault.effect = finding("unreachable", names=[item.name for item in fault.headlines])
         pending = symptoms.find_problems("client-path-pending")
         symptoms.claim_problems(fault, [item for item in pending if item.values["address"] == failed.address])
+
+
+def _explain_silence(symptoms: Symptoms, view: HierarchyView, path: ClientPathView) -> Fault | None:
+    """Return the fault of a resource that fails its own check as well as its clients, or None if it does not.
+
+    The check does not use the clients' path, so the application is a likelier cause than a firewall.
+    """
+    reason = next((item for item in list_reasons(view) if item.id == "inconclusive"), None)
+    if reason is None or path.tag not in reason.values["tags"]:
+        return None
+    owner = view.owner or ""
+    fault = next((item for item in symptoms.faults if path.tag in item.tags and owner in item.nodes), None)
+    if fault is not None:  # A server with an expired certificate still responds.
+        return None if fault.kind == CERTIFICATE_EXPIRED else fault
+    label = find_label(view, path.tag)
+    cause, advice = describe_silence(symptoms.status, view, path.tag) or (
+        finding("silent", label=label, node=owner, address=path.address, why=path.why),
+        Advice(id="inspect-running", values={"node": owner, "label": label}),
+    )
+    fault = symptoms.add_fault("client-path", cause, advice, [owner])
+    why = next(item.nodes[owner].why for item in view.resources if item.tag == path.tag)
+    fault.add_consequence(describe_reason(Saying(id="told", values={"why": why})))
+    explained = {tag for item in symptoms.faults if owner in item.nodes for tag in item.tags}
+    if explained | {path.tag} >= set(reason.values["tags"]):
+        symptoms.claim_reasons(fault, view, reason.__eq__)
+    return fault
 
 
 def _claim_outages(symptoms: Symptoms, fault: Fault, problems: Sequence[Problem]) -> None:

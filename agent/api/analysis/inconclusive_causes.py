@@ -1,4 +1,4 @@
-"""Explains the inconclusive checks of running resources with the facts that their node has verified.
+"""Explains the inconclusive checks of running resources with what their node has found out.
 
 Such a resource has not failed, so the cluster restarts nothing, and no advice includes a retry.
 """
@@ -9,7 +9,7 @@ from agent.api.analysis.lookup import find_label
 from agent.api.analysis.resource_causes import are_related, describe_diagnosis
 from agent.api.analysis.service_state import interrupts_service
 from agent.api.analysis.symptoms import Fault, Symptoms, finding
-from agent.api.reports import Advice, HierarchyView, StatusReport, Values
+from agent.api.reports import Advice, HierarchyView, Statement, StatusReport, Values
 from agent.system import causes
 from agent.system.causes import Cause
 
@@ -42,6 +42,17 @@ def find_expired_certificate(status: StatusReport, view: HierarchyView) -> Cause
     """Return the diagnosis of a running resource that clients need, and whose certificate has expired."""
     expired = (cause for cause in _list_facts(status, view) if cause.id == causes.CERTIFICATE_EXPIRED)
     return next((cause for cause in expired if interrupts_service(view.resources, [cause.tag])), None)
+
+
+def describe_silence(status: StatusReport, view: HierarchyView, tag: str) -> tuple[Statement, Advice] | None:
+    """Return the grave error that a resource has logged while its check gets no response, with the advice."""
+    owner = view.owner or ""
+    label = find_label(view, tag)
+    for cause in status.diagnoses:
+        if (cause.id, cause.tag, cause.nodes) == (causes.LOG_LINE, tag, [owner]):
+            statement = finding("silent-with-error", label=label, node=owner, line=cause.values["line"])
+            return statement, Advice(id="fix-running", values={"node": owner, "label": label})
+    return None
 
 
 def _list_facts(status: StatusReport, view: HierarchyView) -> list[Cause]:

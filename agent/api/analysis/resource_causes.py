@@ -104,8 +104,22 @@ def _list_findings(status: StatusReport, view: HierarchyView) -> list[Cause]:
             found |= {(cause.tag, node): replace(cause, nodes=[node]) for node in current}
     return sorted(
         found.values(),
-        key=lambda cause: (not cause.is_fact, order[cause.tag], cause.rank, cause.nodes != [view.owner]),
+        key=lambda cause: (
+            not cause.is_fact,
+            order[cause.tag],
+            _rank(cause, view),
+            cause.nodes != [view.owner],
+        ),
     )
+
+
+def _rank(cause: Cause, view: HierarchyView) -> float:
+    """Return the rank of a finding. The diagnosed reason of a failed start precedes the answer of a check."""
+    state = next(item.nodes.get(cause.nodes[0]) for item in view.resources if item.tag == cause.tag)
+    is_start = state is not None and state.why.startswith("restore: ")
+    if cause.id == causes.OBSERVED and cause.since_time is not None and is_start:
+        return causes.ORDER.index(causes.CHECK_ANSWER) - 0.5
+    return cause.rank
 
 
 def _observe_failures(view: HierarchyView) -> Iterator[Cause]:
@@ -181,7 +195,8 @@ def _add_fault(symptoms: Symptoms, group: Sequence[Cause], views: dict[str, Hier
     alike = [found for found in group if _identify(found) == _identify(lead)]
     nodes = sorted({found.nodes[0] for found in alike if lead.is_fact or found.tag == lead.tag})
     cause = describe_diagnosis(lead, view, nodes)
-    advice = _advise(symptoms.status, view, alike, nodes)
+    failed = sorted({found.nodes[0] for found in group if found.tag == lead.tag})
+    advice = _advise(symptoms.status, view, alike, nodes if lead.is_fact else failed)
     if advice.id == "make-room" and all(_has_room_again(symptoms.status, found) for found in alike):
         cause = replace(cause, id="was-full")
         advice = replace(advice, id="has-room")

@@ -16,6 +16,8 @@ from agent.i18n import texts
 
 # This advice states its own condition, and offers a way out if the entry's advice cannot be followed.
 _LAST_RESORTS = frozenset({"force-quorum", "owner-off", "abandon-operation", "ignore-order"})
+# This advice only guesses where to look for a cause, so an entry's own advice supersedes it.
+_GUESSES = frozenset({"shared-cause", "repair-client-path", "inconclusive"})
 
 
 def cause_rows(entry: CauseEntry, seen_from: str, max_consequences: int | None = None) -> list[Row]:
@@ -41,6 +43,23 @@ def list_last_resorts(report: StatusReport, entries: Sequence[CauseEntry]) -> li
             if advice.id in _LAST_RESORTS and advice not in given and advice not in found:
                 found.append(advice)
     return found
+
+
+def without_guesses(report: StatusReport, entries: Sequence[CauseEntry]) -> StatusReport:
+    """Return a report whose verdicts do not guess at the cause for a resource that `entries` give advice on."""
+    advised = {tag for entry in entries if entry.advice for tag in entry.explains.tags}
+
+    def is_superseded(advice: Advice) -> bool:
+        tags = advice.values.get("tags") or [str(advice.values.get("tag"))]
+        return advice.id in _GUESSES and advised.issuperset(tags)
+
+    hierarchies = list[HierarchyView]()
+    for view in report.hierarchies:
+        verdict = view.verdict
+        if verdict is not None:
+            verdict = replace(verdict, advice=[item for item in verdict.advice if not is_superseded(item)])
+        hierarchies.append(replace(view, verdict=verdict))
+    return replace(report, hierarchies=hierarchies)
 
 
 def without_explained(report: StatusReport, entries: Sequence[CauseEntry]) -> StatusReport:

@@ -28,7 +28,7 @@ from agent.api.reports import (
     StatusReport,
 )
 from agent.api.reports.mirrors import MirrorReport
-from agent.cli.ui.causes import cause_rows, list_last_resorts, without_explained
+from agent.cli.ui.causes import cause_rows, list_last_resorts, without_explained, without_guesses
 from agent.cli.ui.health import health_rows, state_style
 from agent.cli.ui.language import language
 from agent.cli.ui.screen import Cell, Grid, Page, Row, render_plain
@@ -84,6 +84,7 @@ def status_page(
         return _full_page(report, terminal=terminal, mirrors=mirrors)
     if details:
         causes = [row for entry in health.causes for row in cause_rows(entry, report.node, 0)]
+        report = without_guesses(report, health.causes)
         return [*causes, *_full_page(report, terminal=terminal, mirrors=mirrors)]
     max_words = MAX_WORDS + WORDS_PER_FURTHER_FAULT * (len(health.causes) - 1)
     page: Page = []

@@ -24,6 +24,7 @@ from recovery_kits.sdk.log_lines import (
     SPECIFIC_REASON,
     Grade,
     find_decisive_line,
+    find_grave_line,
     strip_prefix,
 )
 
@@ -41,6 +42,8 @@ _IN_USE = re.compile(
     r"(?i)(?:address already|connection) in use|\bEADDRINUSE\b|port \d+ (?:is|was) already"
     r"|アドレスは既に使用中"
 )
+# systemd reports an unknown account with the error ESRCH, whose text is misleading.
+_NO_ACCOUNT = re.compile(r"Failed to determine (user|group) credentials: No such process")
 _PORT = re.compile(r"(?:\S:|\bport:? |', )(\d{1,5})\b")
 _PATH = re.compile(r"(?<![\w./])/[\w.@+/-]+")
 # The parts of a message that differ between two attempts: a PID, and the request that a web server appends.
@@ -66,7 +69,7 @@ class Findings:
 
     detail: str  # The reason that the kit has given.
     is_start: bool  # `lines` covers a start, rather than the last seconds of a run.
-    has_failed: bool = True  # False for an inconclusive action, which only a fact can explain.
+    has_failed: bool = True  # False for an inconclusive action, which needs a fact or a grave error.
     lines: list[str] = field(default_factory=list)
     answer: str = ""  # The failure of the latest health check.
     responds: bool = False  # That failure is a response, so the application is running.
@@ -78,6 +81,11 @@ class Findings:
     names_oom_victims: bool = False  # The kernel's log says which processes those were.
     filesystems: list[Filesystem] = field(default_factory=list)
     port_holders: dict[int, PortHolder] = field(default_factory=dict)
+
+    @property
+    def is_silent(self) -> bool:
+        """Return whether the latest health check got no response."""
+        return bool(self.answer) and not self.responds
 
     def search(self, error: re.Pattern[str]) -> list[str]:
         """Return the lines of the output and the kit's reason that contain `error`."""
@@ -111,7 +119,11 @@ def select_cause(findings: Findings) -> Cause | None:
         id_, values = facts[0]
         return Cause(id=id_, values={**values}, evidence=line or answer)
     if not findings.has_failed:
-        return None
+        is_explained = line and findings.is_silent
+        return Cause(id=causes.LOG_LINE, values={"line": line}, evidence=answer) if is_explained else None
+    if account := _NO_ACCOUNT.search(line):
+        why = f"the {account[1]} that its unit names in {account[1].capitalize()}= does not exist"
+        return Cause(id=causes.OBSERVED, values={"why": why}, evidence=line)
     # A running application also logs errors about its clients' requests.
     if line and not (findings.responds and not _find_line(findings, Grade.DECISIVE)):
         return Cause(id=causes.LOG_LINE, values={"line": line}, evidence=answer)
@@ -128,6 +140,8 @@ def _find_line(findings: Findings, minimum: Grade = Grade.COMPLAINT) -> str:
     if findings.is_killed and not findings.is_start:  # The application had no opportunity to comment.
         return ""
     lines = findings.lines
+    if findings.is_silent and not findings.has_failed:  # The application may only be slow.
+        return find_grave_line(lines)
     if findings.responds and minimum is Grade.DECISIVE:
         lines = [line for line in lines if ", client: " not in line]
     return find_decisive_line(lines, is_start=findings.is_start, minimum=minimum)

@@ -86,6 +86,8 @@ class Investigator:
         steps = [self._measure_dependencies(subject, findings)]
         if findings.has_failed:
             steps += [self._read_logs(subject, findings), self._read_kernel_log(subject, findings)]
+        elif findings.is_silent and not findings.expired_target:
+            steps.append(self._read_logs(subject, findings))
         await _run_steps(subject, steps)
         await _run_steps(
             subject, [self._measure_named(subject, findings), self._find_holders(subject, findings)]

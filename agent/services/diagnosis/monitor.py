@@ -60,6 +60,8 @@ class _Episode:
     due_time: float = 0.0  # The time from which a wait or a repeated check is diagnosed.
     task: asyncio.Task[None] | None = None
     unexplained_time: float = math.inf  # The time of a failed check for which `cause` gives no reason.
+    has_reason: bool = False  # `cause` says more than that the application has ended, or does not respond.
+    failed_start: float | None = None  # The time at which the latest start that has failed began.
 
 
 class DiagnosisMonitor:
@@ -196,14 +198,29 @@ class DiagnosisMonitor:
         subject = self._describe_subject(resource, period, result)
         findings = self._list_known(subject, resource, result)
         previous = episode.result
+        started = self._activity.starts.get(tag, 0.0)
         episode.result = result or previous
         episode.since = period.since
         async with self._slots:
             await self._investigator.complete(subject, findings)
         cause = await asyncio.to_thread(select_cause, findings)  # A long log takes a while to grade.
         known = episode.cause
-        if known is not None and _is_still_better(known, cause, findings, result=result, previous=previous):
+        has_reason = _gives_reason(cause, findings)
+        if result is not None and result.action in _STARTS and result.outcome in _FAILURES:
+            episode.failed_start = started
+            if not episode.has_reason:  # The reason of a failed start outranks a check without a response.
+                previous = None
+        # After a failed start, a check can only confirm that the application is not running.
+        is_confirmation = (
+            result is not None and result.action not in _STARTS and episode.failed_start == started
+        )
+        if known is not None and (
+            (is_confirmation and not has_reason)
+            or _is_still_better(known, cause, findings, result=result, previous=previous)
+        ):
             cause = known
+        else:
+            episode.has_reason = has_reason
         episode.cause = cause and replace(
             cause,
             nodes=[self._context.me],
@@ -224,8 +241,8 @@ class DiagnosisMonitor:
             since = self._activity.starts.get(resource.spec.tag, until)
         elif result.action in _STARTS:
             since = until - result.took_ms / 1_000
-        elif episode.result is not None and episode.result.outcome in _FAILURES:
-            since = episode.since  # The check only confirms an earlier failure.
+        elif episode.result is not None and (episode.result.outcome in _FAILURES or episode.has_reason):
+            since = episode.since  # The check only confirms an earlier fault.
         else:
             interval_s = (resource.spec.check_interval_ms + result.took_ms) / 1_000
             started = self._activity.starts.get(resource.spec.tag, 0.0)
@@ -279,7 +296,11 @@ class DiagnosisMonitor:
         if monitor is not None and (problem := monitor.probe.last_problem) and problem.time >= since:
             target = self._redact(monitor.probe.settings.target)
             findings.expired_target = target if problem.is_expired else ""
-            findings.answer = f"{target}: {self._redact(problem.why)}"
+            why = self._redact(problem.why)
+            # A start that has failed before its health check has a better reason than a missing response.
+            is_outranked = result is not None and result.action in _STARTS and why not in result.why
+            if problem.is_response or not is_outranked:
+                findings.answer = f"{target}: {why}"
             findings.responds = problem.is_response
         return findings
 

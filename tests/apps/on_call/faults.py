@@ -34,6 +34,8 @@ _IN_USE = r"in use|occupied|already (bound|listen)|(held|taken|used) by"
 _GONE = r"no such file|not found|missing|does not exist"
 _SILENT = r"not (respond|answer)|no (response|answer)|timed? ?out"
 _LOST = r"lost|unreachable|not respond|stopped respond|no heartbeat|is (down|off|dead)"
+_NGINX_CONF = "/etc/nginx/nginx.conf"
+_RELOAD_NGINX = "systemctl try-reload-or-restart nginx"
 _POSTGRESQL_CONF = "/etc/postgresql/15/main/postgresql.conf"
 _POSTGRESQL_DATA = "/var/lib/postgresql/15/main/"
 _REDIS_CONF = "/etc/redis/redis.conf"
@@ -105,6 +107,13 @@ FAULTS = {
         steps=(on_both(_append(_POSTGRESQL_CONF, "shared_buffers = 8000GB")), _RESTART),
         repair=(on_both(_remove_last_line(_POSTGRESQL_CONF)),),
     ),
+    "open-files": Fault(
+        cause="nginx runs, but a low limit leaves its workers without file descriptors on both nodes.",
+        patterns=(r"open files|file descriptors",),
+        setup=setups.NGINX,
+        steps=(on_both(f"{_append(_NGINX_CONF, 'worker_rlimit_nofile 8;')}; {_RELOAD_NGINX}"),),
+        repair=(on_both(f"{_remove_last_line(_NGINX_CONF)}; {_RELOAD_NGINX}"),),
+    ),
     "postgresql-typo": Fault(
         cause="postgresql.conf has a misspelled setting on both nodes.",
         patterns=(r"work_mme|postgresql\.conf\W+line \d+",),
@@ -140,6 +149,13 @@ FAULTS = {
         setup=setups.SHOP,
         steps=(on_both("mv /usr/bin/gunicorn /root"), _RESTART),
         repair=(on_both("mv /root/gunicorn /usr/bin"),),
+    ),
+    "masked-unit": Fault(
+        cause="Redis's unit was masked and stopped on both nodes.",
+        patterns=(r"masked",),
+        setup=setups.REDIS,
+        steps=(on_both("systemctl mask --now $UNITS"),),
+        repair=(on_both("systemctl unmask $UNITS"),),
     ),
     "missing-key": Fault(
         cause="The key of nginx's certificate was deleted on both nodes.",
