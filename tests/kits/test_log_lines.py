@@ -18,6 +18,17 @@ pg_ctl: could not start server
 Examine the log output.""",
         'LOG: unrecognized configuration parameter "shared_bufers" in file "a.conf"',
     ),
+    "postgresql access rules": (
+        """2027-01-04 05:45:07.872 UTC [952] LOG:  listening on IPv6 address "::", port 5432
+2027-01-04 05:45:07.872 UTC [952] LOG:  invalid authentication method "scram-sha256"
+2027-01-04 05:45:07.872 UTC [952] CONTEXT:  line 106 of configuration file "pg_hba.conf"
+2027-01-04 05:45:07.872 UTC [952] FATAL:  could not load pg_hba.conf""",
+        'LOG: invalid authentication method "scram-sha256" (line 106 of configuration file "pg_hba.conf")',
+    ),
+    "located warning": (
+        'WARNING: it is deprecated\nCONTEXT: line 3 of configuration file "a.conf"\nFATAL: it is locked',
+        "FATAL: it is locked",
+    ),
     "nginx": (
         """2027/01/04 05:00:01 [emerg] 97#97: unknown directive "lisen" in /etc/nginx/nginx.conf:84
 nginx: configuration file /etc/nginx/nginx.conf test failed""",

@@ -46,7 +46,7 @@ def list_last_resorts(report: StatusReport, entries: Sequence[CauseEntry]) -> li
 
 
 def without_guesses(report: StatusReport, entries: Sequence[CauseEntry]) -> StatusReport:
-    """Return a report whose verdicts do not guess at the cause for a resource that `entries` give advice on."""
+    """Return a report without the verdicts' guesses about the resources that `entries` advise on."""
     advised = {tag for entry in entries if entry.advice for tag in entry.explains.tags}
 
     def is_superseded(advice: Advice) -> bool:

@@ -92,6 +92,13 @@ class TestSystemd(KitContract):
         return FakeSystemctl("failed")
 
 
+@pytest.mark.parametrize("action", ["restore", "recover"])
+def test_start_of_masked_unit_fails_with_only_that_reason(action: str) -> None:
+    with pytest.raises(KitError) as raised:
+        asyncio.run(getattr(kit(FakeSystemctl("inactive", load="masked")), action)())
+    assert raised.value.reason == f"{UNIT} is masked"
+
+
 def test_restore_does_not_start_running_unit() -> None:
     systemd = FakeSystemctl("inactive")
     for _ in range(2):
