@@ -17,6 +17,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
@@ -103,6 +104,7 @@ class HealthMonitor:
         self.runs_unhealthy = False
         self.dependency_may_recover = False  # Whether a dependency may still be recovering from a crash.
         self.is_awaited = False  # Whether the kit has started the resource, and the action awaits the check.
+        self.awaited_time = 0.0  # The time at which the latest such wait began.
         self.task: asyncio.Task[None] | None = None
         self.verdict = self._new_verdict()
         # Resolved when the running monitor has its first result, or is stopped.
@@ -128,6 +130,7 @@ class HealthMonitor:
         just been moved to this node. The caller limits the wait if no start timeout applies.
         """
         self.is_awaited = True
+        self.awaited_time = time.time()
         progress = f"waiting for the health check of {self.probe.settings.target}"
         report_progress(progress)
         clock, result = asyncio.get_running_loop().time, _NO_RESULT

@@ -36,6 +36,7 @@ class Cause(msgspec.Struct, frozen=True, kw_only=True):
     is_waiting: bool = False  # The resource has not failed. Its start still waits for the health check.
     # The cause only says that the resource has stopped, and the result of its recovery may say why.
     is_provisional: bool = False
+    is_failed_start: bool = False  # A start or a recovery has failed, rather than only a check.
 
     @property
     def is_fact(self) -> bool:

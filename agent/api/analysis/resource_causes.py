@@ -104,22 +104,16 @@ def _list_findings(status: StatusReport, view: HierarchyView) -> list[Cause]:
             found |= {(cause.tag, node): replace(cause, nodes=[node]) for node in current}
     return sorted(
         found.values(),
-        key=lambda cause: (
-            not cause.is_fact,
-            order[cause.tag],
-            _rank(cause, view),
-            cause.nodes != [view.owner],
-        ),
+        key=lambda cause: (not cause.is_fact, order[cause.tag], _rank(cause), cause.nodes != [view.owner]),
     )
 
 
-def _rank(cause: Cause, view: HierarchyView) -> float:
-    """Return the rank of a finding. The diagnosed reason of a failed start precedes the answer of a check."""
-    state = next(item.nodes.get(cause.nodes[0]) for item in view.resources if item.tag == cause.tag)
-    is_start = state is not None and state.why.startswith("restore: ")
-    if cause.id == causes.OBSERVED and cause.since_time is not None and is_start:
-        return causes.ORDER.index(causes.CHECK_ANSWER) - 0.5
-    return cause.rank
+def _rank(cause: Cause) -> tuple[int, bool]:
+    """Return the position of a finding. The reason of a failed start precedes the answer of a mere check."""
+    if cause.id == causes.OBSERVED and cause.is_failed_start:
+        return causes.ORDER.index(causes.CHECK_ANSWER), False
+    is_mere_check = cause.id == causes.CHECK_ANSWER and not (cause.is_failed_start or cause.is_waiting)
+    return cause.rank, is_mere_check
 
 
 def _observe_failures(view: HierarchyView) -> Iterator[Cause]:

@@ -228,6 +228,7 @@ class DiagnosisMonitor:
             tag=tag,
             since_time=known.since_time if known else result.time if result else period.since,
             is_waiting=episode.result is None,
+            is_failed_start=episode.failed_start is not None,
         )
         episode.unexplained_time = math.inf
         if result is not None and result.action not in _STARTS and not _gives_reason(cause, findings):
@@ -296,11 +297,11 @@ class DiagnosisMonitor:
         if monitor is not None and (problem := monitor.probe.last_problem) and problem.time >= since:
             target = self._redact(monitor.probe.settings.target)
             findings.expired_target = target if problem.is_expired else ""
-            why = self._redact(problem.why)
             # A start that has failed before its health check has a better reason than a missing response.
-            is_outranked = result is not None and result.action in _STARTS and why not in result.why
+            started = self._activity.starts.get(subject.tag, 0.0)
+            is_outranked = result is not None and result.action in _STARTS and monitor.awaited_time < started
             if problem.is_response or not is_outranked:
-                findings.answer = f"{target}: {why}"
+                findings.answer = f"{target}: {self._redact(problem.why)}"
             findings.responds = problem.is_response
         return findings
 

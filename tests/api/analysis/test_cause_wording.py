@@ -26,6 +26,7 @@ from tests.api.analysis.test_causes import (
     printed,
     sentences,
     waiting_start,
+    with_paths,
 )
 from tests.api.example_reports import hierarchy, resources, status
 
@@ -62,6 +63,9 @@ def list_further_advice() -> list[Advice]:
         for state in (replace(FAILED, action="recover"), INCONCLUSIVE)
         for id_ in (*causes.FACTS, causes.LOG_LINE)
     ]
+    silent = with_states({DATABASE: INCONCLUSIVE})
+    paths = with_paths("failed", "failed").hierarchies[0].client_paths
+    reports.append(replace(silent, hierarchies=[replace(silent.hierarchies[0], client_paths=paths)]))
     denied = CASES["denied"]
     entries = [entry for report in reports for entry in health_of(report).causes]
     entries += health_of(replace(denied.report, aws_setup_command="kage"), denied.evidence).causes

@@ -12,7 +12,6 @@ from agent.system.causes import Cause
 from tests.api.analysis.test_cause_wording import advice_of, with_states
 from tests.api.analysis.test_causes import (
     DATABASE,
-    FAILED,
     RUNNING,
     diagnosis,
     failed_everywhere,
@@ -71,10 +70,8 @@ def test_error_is_quoted_before_client_path_fails() -> None:
 
 def test_failed_start_leads_and_advice_names_every_failed_node() -> None:
     report = failed_everywhere("check-answer", answer="Connection refused")
-    refused = replace(FAILED, why="restore: it is masked")
-    view = replace(report.hierarchies[0], resources=resources({DATABASE: FAILED}, {DATABASE: refused}))
-    masked = replace(diagnosis("observed", "db-02", why="it is masked"), since_time=1.0)
-    report = replace(report, hierarchies=[view], diagnoses=[report.diagnoses[0], masked])
+    masked = replace(diagnosis("observed", "db-02", why="it is masked"), is_failed_start=True)
+    report = replace(report, diagnoses=[report.diagnoses[0], masked])
     assert sentences(report)[0].endswith("failed on db-02: it is masked.")
     assert advice_of(report).startswith("Fix that on db-01 and db-02")
 

@@ -73,6 +73,7 @@ def test_log_of_silent_application_is_quoted_until_it_answers(
 @pytest.mark.usefixtures("application")
 def test_reason_of_failed_start_outranks_refused_check(monkeypatch: pytest.MonkeyPatch) -> None:
     stopped = set[str]()
+    restore = VirtualKit.restore
 
     async def connect(probe: Probe) -> Check:
         is_stopped = current_process().host.name in stopped
@@ -82,6 +83,7 @@ def test_reason_of_failed_start_outranks_refused_check(monkeypatch: pytest.Monke
         if kit.parameters.id == "web" and current_process().host.name in stopped:
             await asyncio.sleep(2)  # The failed check is diagnosed first.
             raise kit.error("restore", "web.service is masked")
+        await restore(kit)
 
     async def scenario(cluster: VirtualCluster) -> None:
         await cluster.start(cluster_toml() + CHECKED)
