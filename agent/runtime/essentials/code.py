@@ -153,3 +153,8 @@ def _hash_files(files: Collection[tuple[str, os.stat_result]]) -> dict[str, str]
         raise OSError(errno.E2BIG, f"it has more than {MAX_TOTAL_BYTES >> 30} GiB of code")
     digests = {path: code_digest(read_facts(path, details=[Detail.SHARED_DIGEST])) for path, _ in files}
     return {path: digest for path, digest in digests.items() if digest is not None}
+
+
+def is_named_like_code(name: str) -> bool:
+    """Return whether a file's suffix is that of a script, a library or an archive of code."""
+    return bool(_CODE.fullmatch(name))
