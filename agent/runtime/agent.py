@@ -372,6 +372,7 @@ class Agent:
             aws=lambda: self.config.aws,
             host_checks=[self.store_check.check, self.operations.check_unread],
             has_new_defaults=lambda name: name in self.config.with_new_defaults,
+            has_0_7_defaults=lambda name: name in self.config.with_0_7_defaults,
         )
 
     async def run(self, dependents: Iterable[asyncio.Task[None]] = ()) -> None:

@@ -133,8 +133,10 @@ class Readiness:
         config_digest: Callable[[], str] = str,
         host_checks: Sequence[Callable[[], Awaitable[list[Shortfall]]]] = (),  # apply to all hierarchies
         has_new_defaults: Callable[[HierarchyId], bool] = lambda _name: False,
+        has_0_7_defaults: Callable[[HierarchyId], bool] = lambda _name: False,
     ) -> None:
         self._has_new_defaults = has_new_defaults
+        self._has_0_7_defaults = has_0_7_defaults
         self._node, self._kits, self._files, self._probes = node, kits, files, probes
         self._rpc, self._state_dir, self._check_addresses = rpc, state_dir, check_addresses
         self._fence_checks, self._aws, self._redact = fence_checks, aws, redact
@@ -367,6 +369,7 @@ class Readiness:
             (pair for pair in validated if not pair[1].note),
             found,
             has_new_defaults=self._has_new_defaults(spec.name),
+            has_0_7_defaults=self._has_0_7_defaults(spec.name),
             redact=self._redact,
         )
         shortfalls = [*findings.problems, *full_disks]

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from agent.core.phrases import map_values
 from agent.executor.check_runner import without_repeats
 from agent.runtime.readiness_records import Shortfall
-from agent.system.readiness_checks import CHECKS, KIT_CODES, SETTINGS_DIFFER, CheckId
+from agent.system.readiness_checks import CHECKS, KIT_CODES, SETTINGS_DIFFER, CheckId, Effect
 from recovery_kits.contract import Finding
 
 
@@ -44,14 +44,19 @@ def sort_findings(
     *,
     has_new_defaults: bool,
     redact: Callable[[str], str],
+    has_0_7_defaults: bool = False,
 ) -> SortedFindings:
     """Sort the findings of the kits' validation, and the agent's own, which may have an ID as their code."""
+
+    def find_effect(check: CheckId) -> Effect:
+        return CHECKS[check].effect_for(has_new_defaults=has_new_defaults, has_0_7_defaults=has_0_7_defaults)
+
     of_kits = list(validated)
     result = SortedFindings()
     found = [*of_kits, *others]
     # A note about a file must not hide a problem with it.
     unique = without_repeats(
-        (about, replace(finding, path="") if _is_note(finding, has_new_defaults) else finding)
+        (about, finding if find_effect(_identify(finding)).is_problem else replace(finding, path=""))
         for about, finding in found
     )
     for about, finding in unique:
@@ -59,7 +64,7 @@ def sort_findings(
             result.doubts.append(redact(describe_with_remedy(about, finding.problem, finding.remedy)))
             continue
         check = identify_kit_finding(finding) if (about, finding) in of_kits else _identify(finding)
-        effect = CHECKS[check].effect_for(has_new_defaults=has_new_defaults)
+        effect = find_effect(check)
         shortfall = to_shortfall(about, finding, check, redact)
         (result.problems if effect.is_problem else result.notes).append(shortfall)
     result.notes.sort(key=lambda note: (not _is_prominent(note), note.problem))
@@ -76,10 +81,6 @@ def _identify(finding: Finding) -> CheckId:
     if finding.code in CHECKS and not (finding.note and CHECKS[CheckId(finding.code)].effect.is_problem):
         return CheckId(finding.code)
     return CheckId.NOTE if finding.note else CheckId.REQUIREMENT
-
-
-def _is_note(finding: Finding, has_new_defaults: bool) -> bool:
-    return not CHECKS[_identify(finding)].effect_for(has_new_defaults=has_new_defaults).is_problem
 
 
 def _is_prominent(note: Shortfall) -> bool:

@@ -36,6 +36,8 @@ class CheckId(StrEnum):
     REQUIREMENT = "requirement"
     NEEDED_FILE = "needed-file"
     NEEDED_DIRECTORY = "needed-directory"
+    USED_FILE = "used-file"
+    USED_DIRECTORY = "used-directory"
     PORT_OCCUPIED = "port-occupied"
     FILE_DIFFERS = "file-differs"
     LINK_DIFFERS = "link-differs"
@@ -52,6 +54,7 @@ class CheckId(StrEnum):
     STOP_OBSTACLE = "stop-obstacle"
     SHARED_CERTIFICATE = "shared-certificate"
     DATA_OUTDATED = "data-outdated"
+    UNREPLICATED = "unreplicated"
     PORT_PROBE = "port-probe"
     UNPROVED = "unproved"
     NOTE = "note"
@@ -103,9 +106,12 @@ class Row(NamedTuple):
     finding: str  # for the reference page
     effect: Effect
     needs_new_defaults: bool = False  # Without `defaults = "0.6"`, the finding is only a prominent note.
+    needs_0_7_defaults: bool = False  # Without `defaults = "0.7"`, the finding is only a prominent note.
 
-    def effect_for(self, *, has_new_defaults: bool) -> Effect:
-        """Return the effect on a hierarchy with or without `defaults = "0.6"`."""
+    def effect_for(self, *, has_new_defaults: bool, has_0_7_defaults: bool = False) -> Effect:
+        """Return the effect on a hierarchy with or without the defaults of "0.6" and of "0.7"."""
+        if self.needs_0_7_defaults and not has_0_7_defaults:
+            return _WARNING
         return _WARNING if self.needs_new_defaults and not has_new_defaults else self.effect
 
 
@@ -145,6 +151,16 @@ CHECKS: dict[CheckId, Row] = {
     ),
     CheckId.NEEDED_FILE: Row("A needed program, library or file is missing, empty or unreadable.", _FATAL),
     CheckId.NEEDED_DIRECTORY: Row("A directory is missing, and no start creates it.", _FATAL),
+    CheckId.USED_FILE: Row(
+        "A file that the units have read is missing or unreadable, or such an archive of code differs.",
+        _FATAL,
+        needs_0_7_defaults=True,
+    ),
+    CheckId.USED_DIRECTORY: Row(
+        "A directory in which the units keep a file or socket is missing, and no start creates it.",
+        _FATAL,
+        needs_0_7_defaults=True,
+    ),
     CheckId.PORT_OCCUPIED: Row("Another process listens on a port of a unit.", _FATAL),
     CheckId.FILE_DIFFERS: Row(
         "A script, a unit, a program, a numeric ID, or a required file outside `/etc` differs.", _PROBLEM
@@ -176,6 +192,9 @@ CHECKS: dict[CheckId, Row] = {
     ),
     CheckId.SHARED_CERTIFICATE: Row("Such a certificate also expires on the owner.", _SHARED),
     CheckId.DATA_OUTDATED: Row("Files in the data are older than the owner's installed package.", _SHARED),
+    CheckId.UNREPLICATED: Row(
+        "The application's state outside the replicated data is missing or differs.", _WARNING
+    ),
     CheckId.PORT_PROBE: Row("A port of the service is filtered or open at the standby's address.", _NOTE),
     CheckId.UNPROVED: Row("Only a switchover can prove a permission in AWS.", _NOTE),
     CheckId.NOTE: Row("Anything else differs, such as a newer package or another file in `/etc`.", _NOTE),

@@ -29,6 +29,8 @@ after a move has lost the clients. |
 FOOTNOTE = """
 \\* This applies to a hierarchy with [`defaults = "0.6"`](compatibility.md#defaults-of-a-hierarchy).
 For any other, the finding is a note that is printed first, and has no effect.
+
+† The same holds for `defaults = "0.7"`.
 """
 MOVES = {
     Move.NONE: "",
@@ -42,7 +44,7 @@ ALARMS = {Alarm.NONE: "", Alarm.NOT_READY: "Degraded", Alarm.SEPARATE: "Own alar
 def describe(check: CheckId, row: Row) -> str:
     effect = row.effect
     cells = (
-        f"`{check}`" + ("\\*" if row.needs_new_defaults else ""),
+        f"`{check}`" + ("\\*" if row.needs_new_defaults else "†" if row.needs_0_7_defaults else ""),
         row.finding,
         "Later" if effect.lowers_rank else "",
         MOVES[effect.move] + ("; chosen if no standby is ready" if effect.is_last_choice else ""),
