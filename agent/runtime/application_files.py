@@ -56,6 +56,7 @@ class ApplicationFiles:
             uses=uses,
         )
         self.history = FileHistory(node, rpc, self.needs.scope, state_dir)
+        self.needs.list_agreed = self.history.list_agreed
         self.differences = DifferenceFinder(node, self.needs, self.facts, self.upgrades, history=self.history)
         self.host = HostEssentials(
             node,

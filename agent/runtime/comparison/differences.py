@@ -36,6 +36,7 @@ from agent.runtime.comparison.needs import (
     unreadable_tree,
 )
 from agent.runtime.comparison.scope import is_distributed
+from agent.runtime.comparison.spares import Copies
 from agent.runtime.comparison.upgrades import Upgrades
 from agent.runtime.comparison.versions import Change
 from agent.runtime.fingerprint import ABSENT, KINDS, HostFacts, differing_paths
@@ -45,6 +46,7 @@ from recovery_kits.contract import Finding, Part
 
 FOLLOW = "follow"  # the subject of the finding about settings that have not followed
 MAX_RELATED_FILES = 12  # the files that one remedy copies together
+MAX_NAMED_SPARES = 3
 _COPIED_KINDS = frozenset({"file", "listing"})
 # A listing has several files, and the first cause that one of them has determines the finding.
 _CHECKS_BY_CHANGE = {
@@ -107,7 +109,9 @@ class DifferenceFinder:
             elif value != fact.value and not (value == ABSENT and may_be_absent):
                 mismatches.append((fact, value))
         try:
-            mismatches += await self._compare_trees(name, needs)
+            of_trees, notes = await self._compare_trees(owner, name, needs)
+            mismatches += of_trees
+            found += [(COMPARE, note) for note in notes]
         except OSError as error:
             found.append((COMPARE, unreadable_tree(error, "this standby")))
         changes = await self._find_changes(owner, name, needs, mismatches)
@@ -155,21 +159,43 @@ class DifferenceFinder:
             return {}  # The differences are still reported, and a copy consults the history again.
         return {path: verdict.change for path, verdict in verdicts.items()}
 
-    async def _compare_trees(self, name: HierarchyId, needs: OwnerNeeds) -> list[tuple[Fingerprint, str]]:
-        """Return both fingerprints of each differing file in the compared directories. May raise OSError."""
+    async def _compare_trees(
+        self, owner: NodeId, name: HierarchyId, needs: OwnerNeeds
+    ) -> tuple[list[tuple[Fingerprint, str]], list[Finding]]:
+        """Return both fingerprints of each differing file in the compared directories. May raise OSError.
+
+        The spare copies that differ are returned separately, as a note.
+        """
         if (theirs := needs.tree_files) is None:
-            return []
+            return [], []
         ours = await self._facts.tree_fingerprints(self._needs.trees(name), self._needs.scope(name))
+        named = [fact.name for fact in needs.fingerprints if fact.kind == "file"]
+        own_copies = await self._needs.find_copies(name, ours, named)
+        if needs.copies is not None:
+            ours = ours | own_copies.backups
+            theirs = theirs | needs.copies.backups
         # Kits have their own rules, for example that each node may have its own key.
         covered = {fact.name for fact in needs.fingerprints}
         covered.update(file.path for needed in needs.expectations.values() for file in needed.files)
         covered.update(needs.superseded)
         roots = tuple(f"{entry.parent}/" for entry in self._needs.trees(name))
-        return [
-            (Fingerprint(COMPARE, "file", path, theirs.get(path, ABSENT)), ours.get(path, ABSENT))
+        differing = [
+            path
             for path in sorted({*ours, *theirs} - covered)
             if ours.get(path) != theirs.get(path) and (path in theirs or path.startswith(roots))
         ]
+        sides = ((ours, own_copies), (theirs, needs.copies or Copies()))
+        spares = {
+            path
+            for path in differing
+            if all(path in copies.spares for files, copies in sides if path in files)
+        }
+        mismatches = [
+            (Fingerprint(COMPARE, "file", path, theirs.get(path, ABSENT)), ours.get(path, ABSENT))
+            for path in differing
+            if path not in spares
+        ]
+        return mismatches, [_describe_spares(sorted(spares), owner)] if spares else []
 
     async def _classify(
         self,
@@ -222,6 +248,13 @@ class DifferenceFinder:
                     remedy = f"{activation}; otherwise, {remedy}"
                 return replace(finding, problem=in_english(phrase), phrase=phrase, remedy=remedy)
         return finding
+
+
+def _describe_spares(paths: Sequence[str], owner: NodeId) -> Finding:
+    more = f" and {len(paths) - MAX_NAMED_SPARES} more" if len(paths) > MAX_NAMED_SPARES else ""
+    names = ", ".join(paths[:MAX_NAMED_SPARES])
+    problem = f"spare copies that no setting includes differ between this standby and {owner}: {names}{more}"
+    return Finding(problem, "list a file in `compare` by name if the application reads it", note=True)
 
 
 def _find_related(

@@ -197,6 +197,13 @@ class FileHistory:
         async with self._lock:
             return (await self._load()).get(name, History()).files
 
+    async def list_agreed(self, name: HierarchyId) -> set[str]:
+        """Return the files that have been the same on two nodes, or none if the history is unreadable."""
+        try:
+            return {path for path, version in (await self.versions(name)).items() if version.is_agreed}
+        except OSError:
+            return set()
+
     async def _handle_exchange(self, request: Sides) -> Sides:
         name = request.hierarchy
         context = self._node.context

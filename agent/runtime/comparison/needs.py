@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +21,7 @@ from agent.executor.takeover import KIT_TIMEOUT_S, Expectations, TakeoverVerifie
 from agent.runtime.comparison.links import DeployedLink, Deployment, compare_links, find_deployment
 from agent.runtime.comparison.scope import TREE, Scope
 from agent.runtime.comparison.selinux import SelinuxCheck
+from agent.runtime.comparison.spares import Copies, find_copies
 from agent.runtime.comparison.usage import is_required
 from agent.runtime.fingerprint import HostFacts
 from agent.system.blocking import DiskRunner
@@ -64,6 +65,7 @@ class OwnerNeeds(msgspec.Struct, frozen=True, omit_defaults=True):
     # `fingerprints` follow the rule of release 0.6.0 for certificates, and these replace those that the
     # current rule changes. None means that the standby must also use the earlier rule.
     corrections: list[Fingerprint] | None = None
+    copies: Copies | None = None  # None from a release before 0.7.0
 
     def current_fingerprints(self) -> list[Fingerprint]:
         """Return `fingerprints` with the corrections applied."""
@@ -104,6 +106,9 @@ class NeedsCollector:
         self._deployments = dict[str, Deployment]()
         self._notes: Mapping[HierarchyId, Sequence[Finding]] = {}
         self._served = dict[str, tuple[float, list[Same]]]()
+        # Returns the files of a hierarchy that have been the same on two nodes. The history replaces it.
+        self.list_agreed: Callable[[HierarchyId], Awaitable[Collection[str]]] = lambda _: asyncio.sleep(0, ())
+        self._read_backups = dict[str, list[str]]()
         self.selinux = SelinuxCheck(node, rpc)
         rpc.register(GET_NEEDS, self._handle_needs_request)
         rpc.register(GET_FINGERPRINTS, self._handle_fingerprints_request)
@@ -122,6 +127,19 @@ class NeedsCollector:
         """Return the entries whose files are compared by their contents, and their links by their targets."""
         trees = [entry for entry in self._files(name) if entry.name == TREE]
         return [*trees, *filter(is_required, self._uses(name))]
+
+    async def find_copies(self, name: HierarchyId, files: Collection[str], named: Collection[str]) -> Copies:
+        """Return this node's copies among the `files` of `trees`. `named` has the single files that count."""
+        entries = [*self.trees(name), *map(Path, named)]
+        agreed = await self.list_agreed(name)
+        scope = self.scope(name)
+        copies = await self._disk.run(lambda: find_copies({*files, *named}, entries, agreed, scope))
+        self._read_backups[name] = sorted(copies.backups.keys() - copies.spares.keys())
+        return copies
+
+    def read_backups(self, name: HierarchyId) -> list[str]:
+        """Return the files that the settings selected at the last check, although named like backups."""
+        return self._read_backups.get(name, [])
 
     def set_notes(self, notes: Mapping[HierarchyId, Sequence[Finding]]) -> None:
         """Replace the notes about this owner's data, which every standby's check repeats."""
@@ -166,9 +184,12 @@ class NeedsCollector:
         items = [(about, item) for about, item in items if not scope.accepts(item.name)]
         self._served[name] = time.monotonic(), [item for _, item in items]
         deployment = Deployment()
+        copies = None
         try:
             if trees := self.trees(hierarchy):
                 tree_files = await self._facts.tree_fingerprints(trees, scope)
+                named = [item.name for _, item in items if item.kind == "file"]
+                copies = await self.find_copies(hierarchy, tree_files, named)
             settings = [*(item.name for _, item in items if item.kind == "file"), *(tree_files or ())]
             deployment = await self._find_deployment(hierarchy, settings, scope)
         except OSError as error:
@@ -195,7 +216,7 @@ class NeedsCollector:
         selinux = await self.selinux.compute_digest()
         corrections = self._find_corrections(fingerprints, current)
         return OwnerNeeds(
-            fingerprints, expectations, lease_ms, tree_files, superseded, links, selinux, corrections
+            fingerprints, expectations, lease_ms, tree_files, superseded, links, selinux, corrections, copies
         )
 
     def _find_corrections(

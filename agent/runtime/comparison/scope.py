@@ -14,6 +14,7 @@ from agent.executor.data_placement import links_of, resolve
 from agent.system.text import is_nameable
 
 TREE = "**"  # As the last part of an entry of `compare`, it selects every file below a directory.
+PORTS = "/dev/tcp"  # In `may_differ`, /dev/tcp/80 accepts that port 80 is filtered on a standby.
 MAX_FILES = 2_000  # The descriptions of this many files fit into one RPC message.
 # These files identify or configure the host itself, or change while it runs.
 _PER_HOST = re.compile(
@@ -24,11 +25,14 @@ _PER_HOST = re.compile(
 )
 # Unlike those files, these count within a compared directory, where agents of 0.4.0 expect them.
 _HOST_CERTIFICATE = re.compile(r"/etc/pki/tls/(certs|private)/localhost\.\w+")
-# Editors, package managers and running programs leave these files beside the configuration.
-_LEFTOVER = re.compile(
-    r".*(~|\.(bak|old|orig|sw[op]|log|pid|lock|db|(dpkg|ucf)-\w+|rpm(new|save|orig)|before-kagemusha))"
+# Running programs leave these files beside the configuration.
+_PRODUCT = re.compile(
+    r".*\.(sw[op]|log|pid|lock|db|before-kagemusha)"
     r"|\.git|\.svn|__pycache__|\.kagemusha-new|\.?kagemusha-leftovers"
 )
+# Releases up to 0.6.0 omit these names from every listing and digest, so the list cannot change.
+# `agent.runtime.comparison.spares` decides whether a copy with any name matters.
+_BACKUP = re.compile(r".*(~|\.(bak|old|orig|(dpkg|ucf)-\w+|rpm(new|save|orig)))")
 # These entries of /etc configure the host, or a library that many of its programs use.
 _HOST_WIDE = re.compile(
     r".*(\.d|[-_]version|-release)|(nsswitch|host|gai|nftables|sysctl|sudo)\.conf|(ld\.so|locale|magic).*"
@@ -103,14 +107,14 @@ class Scope:
             _as_prefix(path).startswith(prefixes) or _as_prefix(os.path.realpath(path)).startswith(prefixes)
         )
 
-    def expand(self, entries: Iterable[Path]) -> list[str]:
+    def expand(self, entries: Iterable[Path], *, with_backups: bool = False) -> list[str]:
         """Return the files and symbolic links that `entries` select on this host.
 
         Performs blocking disk I/O, and raises OSError if there are more than `MAX_FILES`.
         """
         found, moves = set[str](), cache(self.moves)
         for entry in entries:
-            for path in self._walk(entry.parent) if entry.name == TREE else [entry]:
+            for path in self._walk(entry.parent, with_backups) if entry.name == TREE else [entry]:
                 if not self.accepts(str(path)) and not moves(path.parent):
                     found.update(name for name in map(str, self._with_target(path)) if is_nameable(name))
                 if len(found) > MAX_FILES:
@@ -118,14 +122,14 @@ class Scope:
                     raise OSError(errno.E2BIG, f"{text}; list a part of it in `may_differ`")
         return sorted(found)
 
-    def _walk(self, directory: Path) -> Iterator[Path]:
+    def _walk(self, directory: Path, with_backups: bool) -> Iterator[Path]:
         pending = [directory]
         while pending:
             current = pending.pop()
             if self.accepts(str(current)) or self.moves(current) or not current.is_dir():
                 continue
             for path in current.iterdir():
-                if _is_omitted(path):
+                if _is_omitted(path) and not (with_backups and is_backup(path) and not path.is_dir()):
                     continue
                 if path.is_symlink() or path.is_file():
                     yield path
@@ -162,7 +166,13 @@ def _is_omitted(path: Path | str) -> bool:
 
 def is_leftover(path: Path | str) -> bool:
     """Return whether a file's name marks it as a backup, or as the product of a running program."""
-    return bool(_LEFTOVER.fullmatch(str(path).rpartition("/")[2]))
+    name = str(path).rpartition("/")[2]
+    return bool(_PRODUCT.fullmatch(name) or _BACKUP.fullmatch(name))
+
+
+def is_backup(path: Path | str) -> bool:
+    """Return whether a compared directory omits a file only because it is named like a backup."""
+    return bool(_BACKUP.fullmatch(str(path))) and not _PER_HOST.fullmatch(str(path))
 
 
 def is_host_wide(path: Path) -> bool:

@@ -146,6 +146,7 @@ class ConfigFiles:
         scope = self._files.scope(name)
         if manifest.error:
             return FileReport(error=f"{owner}: {manifest.error}")
+        manifest = replace(manifest, checked=[*manifest.checked, *self._files.needs.read_backups(name)])
         found = await self._disk.run(lambda: _find_differences(manifest, scope))
         upgraded = await self._files.upgrades.explain(owner, [difference.path for difference in found])
         differences = [difference for difference in found if difference.path not in upgraded]
@@ -304,7 +305,11 @@ class ConfigFiles:
         # The readiness check ignores a directory without the wildcard, and a drop-in that the owner lacks.
         directories = [*listed, *(Path(f"/etc/systemd/system/{unit}.d") for unit in units)]
         manifest = Manifest(
-            checked=[*map(str, listed), *(item.name for item in items if item.kind == "file")],
+            checked=[
+                *map(str, listed),
+                *(item.name for item in items if item.kind == "file"),
+                *self._files.needs.read_backups(name),
+            ],
             listings=[item.name for item in items if item.kind == "listing"],
             discovered=[*map(str, application.entries), *(str(entry / TREE) for entry in directories)],
             accounts=[
