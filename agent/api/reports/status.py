@@ -422,6 +422,7 @@ class ShortfallView(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     remedy: str
     code: str = ""  # The kind of problem, such as "settings-differ". Most problems have none.
     check: str = ""  # The ID in the table of checks. A node with a release before 0.6.0 reports none.
+    needs_operator: bool = False  # The problem is known not to end by itself.
 
 
 class StandbyView(msgspec.Struct, frozen=True, kw_only=True):

@@ -206,7 +206,7 @@ class Facade:
         )
         results = dict(zip(nodes, checks, strict=True))
         return [
-            ready_view(view, results, found)
+            ready_view(view, results, found, follows=view.name in self._agent.config.follow)
             for view, found in zip(status.hierarchies, obstacles, strict=True)
         ]
 

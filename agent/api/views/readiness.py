@@ -9,21 +9,26 @@ from agent.core.ids import NodeId
 from agent.runtime.readiness import NO_ARBITER, StandbyCheck
 from agent.runtime.readiness_records import Shortfall
 from agent.runtime.stop_obstacles import Obstacle
-from agent.system.readiness_checks import CheckId
+from agent.system.readiness_checks import CheckId, effect_of, identify
+
+# The causes of these problems lie outside the nodes, and may end without an operator.
+_EXTERNAL_CHECKS = frozenset({CheckId.ARBITER, CheckId.REACH, CheckId.FENCING, CheckId.AWS_ACCESS})
 
 
 def ready_view(
     hierarchy: HierarchyView,
     results: Mapping[NodeId, Sequence[StandbyCheck] | str],
     obstacles: Sequence[Obstacle] = (),
+    *,
+    follows: bool = False,
 ) -> ReadyView:
     """Return the takeover readiness of each standby of a hierarchy.
 
     `results` maps each node to the results of its own readiness check, or to the reason why they are
-    unavailable.
+    unavailable. `follows` is the hierarchy's setting `follow`.
     """
     standbys = [
-        _standby_view(NodeId(node), node_status, hierarchy.name, results[NodeId(node)])
+        _standby_view(NodeId(node), node_status, hierarchy.name, results[NodeId(node)], follows=follows)
         for node, node_status in hierarchy.nodes.items()
         if node != hierarchy.owner
     ]
@@ -39,7 +44,11 @@ def ready_view(
 def _obstacle_view(obstacle: Obstacle) -> ShortfallView:
     check = CheckId.STOP_OBSTACLE if obstacle.certain else CheckId.NOTE
     return ShortfallView(
-        about=obstacle.about, problem=obstacle.problem, remedy=obstacle.remedy, check=check.value
+        about=obstacle.about,
+        problem=obstacle.problem,
+        remedy=obstacle.remedy,
+        check=check.value,
+        needs_operator=obstacle.certain,
     )
 
 
@@ -48,14 +57,35 @@ def note_view(text: str, check: CheckId = CheckId.NOTE) -> ShortfallView:
     return ShortfallView(about="", problem=text, remedy="", check=check.value)
 
 
-def _shortfall_view(found: Shortfall) -> ShortfallView:
+def _needs_operator(found: Shortfall, *, follows: bool) -> bool:
+    """Return whether a standby's problem lasts until an operator acts."""
+    check = identify(found)
+    if check is CheckId.NOT_FOLLOWED:
+        return (found.phrase or {}).get("why", {}).get("id") not in {"follow-unchecked", "follow-error"}
+    if follows and check in {CheckId.CHANGED_ON_OWNER, CheckId.FILE_DIFFERS}:
+        # The owner's change may be on its way. Otherwise, `follow` reports an obstacle of its own.
+        return (found.phrase or {}).get("cause", {}).get("id") != "changed-on-owner"
+    return not (effect_of(found).is_passing or check in _EXTERNAL_CHECKS)
+
+
+def _shortfall_view(found: Shortfall, *, needs_operator: bool = False) -> ShortfallView:
     return ShortfallView(
-        about=found.about, problem=found.problem, remedy=found.remedy, code=found.code, check=found.check
+        about=found.about,
+        problem=found.problem,
+        remedy=found.remedy,
+        code=found.code,
+        check=found.check,
+        needs_operator=needs_operator,
     )
 
 
 def _standby_view(
-    node: NodeId, node_status: HierarchyOnNode, name: str, results: Sequence[StandbyCheck] | str
+    node: NodeId,
+    node_status: HierarchyOnNode,
+    name: str,
+    results: Sequence[StandbyCheck] | str,
+    *,
+    follows: bool,
 ) -> StandbyView:
     shortfalls = list[ShortfallView]()
     # The core's reason for ineligibility is listed first.
@@ -67,6 +97,7 @@ def _standby_view(
                 problem=problem,
                 remedy="run `kage status` to see how to make the node eligible to take over",
                 check=CheckId.INELIGIBLE.value,
+                needs_operator=node_status.failed is not None and node_status.failed_until_time is None,
             )
         )
     check = (
@@ -97,7 +128,10 @@ def _standby_view(
         return StandbyView(
             node=node, ready=ready, why_unknown=unknown, shortfalls=shortfalls, service=node_status.service
         )
-    shortfalls += map(_shortfall_view, check.shortfalls)
+    shortfalls += (
+        _shortfall_view(found, needs_operator=_needs_operator(found, follows=follows))
+        for found in check.shortfalls
+    )
     notes = list(map(_shortfall_view, check.noted)) or list(map(note_view, check.notes))
     notes += [note_view(text, CheckId.UNPROVED) for text in check.unproved]
     return StandbyView(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from argparse import Namespace
 from collections import Counter
@@ -38,10 +39,34 @@ def show_ready(options: Namespace) -> int:
     return exits.OK if _is_ready(report) else exits.REFUSED
 
 
+class _BlockerReporter:
+    """Prints each problem that only an operator can resolve, when a wait first meets it."""
+
+    def __init__(self) -> None:
+        self.has_run = False
+        self._reported = set[tuple[str, str, str, str]]()
+
+    def report(self, views: Sequence[ReadyView]) -> None:
+        """Print the first problem of each check and subject in `views` that has not been printed yet."""
+        self.has_run = True
+        for view in views:
+            problems = [(view.owner or "the owner", found) for found in view.obstacles]
+            problems += [(standby.node, found) for standby in view.standbys for found in standby.shortfalls]
+            for node, found in problems:
+                key = (view.hierarchy, node, found.about, found.check)
+                if found.needs_operator and key not in self._reported:
+                    self._reported.add(key)
+                    if sys.stderr.isatty():
+                        sys.stderr.write("\r\x1b[K")  # The progress line is drawn again below.
+                    text = f"{view.hierarchy} on {node} is waiting for an operator: {found.problem}"
+                    print_error(text, found.remedy)
+
+
 def await_ready(options: Namespace) -> int:
     """Wait until the standbys are ready, or only until every running mirror's replicas are in sync."""
     client, bytes_left = AgentClient(options.socket), dict[tuple[str, str], int]()
     restarts = Counter[tuple[str, str]]()
+    reporter = _BlockerReporter()
 
     def observe() -> Observation:
         name = options.name and require_hierarchy(client.status(), options.name).name
@@ -57,10 +82,13 @@ def await_ready(options: Namespace) -> int:
                     before, bytes_left[key] = bytes_left.get(key, leg.bytes_left), leg.bytes_left
                     restarts[key] += leg.bytes_left > before
                     is_advancing |= leg.bytes_left < before and restarts[key] <= MAX_RESTARTS
-        if stale or options.wait_in_sync:
-            return Observation(reached=not stale, text="; ".join(stale), active=is_advancing)
-        views = [view for view in client.ready() if name in {None, view.hierarchy}]
-        return Observation(reached=_is_ready(views), text="a hierarchy is not ready")
+        # The standbys are checked only once during a resync, which may take hours.
+        views = list[ReadyView]()
+        if not (options.wait_in_sync or (stale and reporter.has_run)):
+            views = [view for view in client.ready() if name in {None, view.hierarchy}]
+            reporter.report(views)
+        text = "; ".join(stale) or ("" if _is_ready(views) else "a hierarchy is not ready")
+        return Observation(reached=not text, text=text, active=is_advancing)
 
     waiter = Waiter(idle_s=STALL_TIMEOUT_S, interval_s=POLL_INTERVAL_S, shows_progress=not options.json)
     result, last = waiter.until(observe, lambda observation: observation)

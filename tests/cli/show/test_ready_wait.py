@@ -11,8 +11,11 @@ import pytest
 from agent.api.client import AgentClient
 from agent.api.errors import Unreachable
 from agent.api.reports.mirrors import LegDetails, MirrorDetails, MirrorOnNode, MirrorReport
+from agent.api.views.readiness import ready_view
 from agent.cli.common import polling
-from tests.cli.show.test_ready import NOT_READY, READY, make_ready_view
+from agent.runtime.readiness import StandbyCheck
+from agent.runtime.readiness_records import Shortfall
+from tests.cli.show.test_ready import NOT_READY, READY, hierarchy, make_ready_view
 
 
 def mirror(bytes_left, *, state="copying", in_service=True, role="source"):
@@ -75,6 +78,38 @@ def test_only_wait_in_sync_accepts_standby_that_is_not_ready(serve, agent, kage,
     assert json.loads(capsys.readouterr().out)["reached"]
     assert kage("ready", "groupware", "--wait") == 1
     assert "usermod --uid 1001 app" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("report", [IN_SYNC, mirror(7)], ids=["in sync", "during a resync"])
+def test_wait_names_a_problem_for_the_operator_before_its_first_pause(serve, agent, kage, capsys, report):
+    serve(repeat(report))
+    agent.ready_views = [make_ready_view([NOT_READY])]
+    pause = polling.time.sleep
+    printed = []
+    polling.time.sleep = lambda seconds: (printed.append(capsys.readouterr().err), pause(seconds))
+    assert kage("ready", "--wait") == 1
+    assert "groupware on db-02 is waiting for an operator: the user app" in printed[0]
+    assert "usermod --uid 1001 app" in printed[0]
+    assert set(printed[1:]) == {""}
+
+
+@pytest.mark.parametrize(
+    ("check", "phrase", "follows", "needs_operator"),
+    [
+        ("lease", None, False, False),
+        ("aws-access", None, False, False),
+        ("changed-on-owner", {"cause": {"id": "changed-on-owner"}}, False, True),
+        ("changed-on-owner", {"cause": {"id": "changed-on-owner"}}, True, False),
+        ("changed-on-owner", {"cause": {"id": "changed-on-former-owner"}}, True, True),
+        ("not-followed", {"why": {"id": "follow-unchecked"}}, True, False),
+        ("not-followed", {"why": {"id": "follow-uncovered"}}, True, True),
+        ("conflict", None, True, True),
+    ],
+)
+def test_problem_that_may_end_by_itself_needs_no_operator(check, phrase, follows, needs_operator):
+    result = StandbyCheck("groupware", 1.0, [Shortfall("compare", "problem", "remedy", phrase, check=check)])
+    (standby,) = ready_view(hierarchy(), {"db-02": [result]}, follows=follows).standbys
+    assert [found.needs_operator for found in standby.shortfalls] == [needs_operator]
 
 
 def test_wait_in_sync_ignores_stopped_mirror(serve, kage):
