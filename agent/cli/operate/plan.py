@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from argparse import Namespace
 
+from msgspec.structs import replace
+
 from agent.api.analysis.lookup import require_hierarchy
+from agent.api.analysis.standby import describe_no_standby
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.api.reports import PlannedHierarchy, PlanReport, PlanWanted
 from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.api.reports.plans import ENDLESS_MS
 from agent.cli import exits
-from agent.cli.common.standby import choose_standby
+from agent.cli.common.standby import best_standby, find_ready_standby
 from agent.cli.setup.config import read_overrides, read_validated_text
 from agent.cli.show.timeline import bar_chart
 from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
@@ -31,14 +34,19 @@ def show_plan(options: Namespace) -> int:
 
 def show_switchover_plan(options: Namespace) -> int:
     """Run `kage plan switchover`, by default to the standby that `kage switchover` would choose."""
-    if options.node is None:
-        client = AgentClient(options.socket)
-        status = client.status()
-        name = require_hierarchy(status, options.name).name
-        options.node = choose_standby(client, status, name)
-        if options.node is None:
-            raise ApiError(f"no standby is eligible to take over {name}", f"`kage ready {name}` shows why")
-    return show_plan(options)
+    if options.node is not None:
+        return show_plan(options)
+    client = AgentClient(options.socket)
+    status = client.status()
+    hierarchy = require_hierarchy(status, options.name)
+    name = hierarchy.name
+    if (best := best_standby(status, name)) is None:
+        raise ApiError(f"no standby is eligible to take over {name}", f"`kage ready {name}` shows why")
+    ready, standbys = find_ready_standby(client, name)
+    report = client.plan(PlanWanted(event=options.event, name=str(options.name), node=ready or best))
+    if ready is None and not report.unready_target:
+        report = replace(report, unready_target=describe_no_standby(hierarchy, standbys))
+    return _show(options, report)
 
 
 def show_config_plan(options: Namespace) -> int:
