@@ -240,6 +240,7 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
 
 def _build_diagnosis(agent: Agent) -> DiagnosisMonitor:
     """Construct the service that finds the causes of this node's failures."""
+    from agent.services.config_files.follow.untried import UntriedSets
     from agent.services.diagnosis.investigation import Investigator
     from agent.services.diagnosis.monitor import DiagnosisMonitor
     from agent.services.space.gauge import Gauge
@@ -252,6 +253,7 @@ def _build_diagnosis(agent: Agent) -> DiagnosisMonitor:
         kits=lambda: agent.kits,
         monitor_of=agent.monitor_of,
         redact=agent.redact,
+        untried=UntriedSets(agent.context, agent.readiness.application_files.scope),
     )
 
 

@@ -19,6 +19,13 @@ FACTS = (DISK_FULL, NO_INODES, READ_ONLY, OUT_OF_MEMORY, PORT_TAKEN, CERTIFICATE
 ORDER = (*FACTS, LOG_LINE, CHECK_ANSWER, OBSERVED)
 
 
+class UntriedSettings(msgspec.Struct, frozen=True, kw_only=True):
+    """Settings that have followed to a node, and with which their hierarchy has never run there."""
+
+    files: str  # The first paths, separated by commas.
+    restore_command: str  # It restores the previous versions on that node.
+
+
 class Cause(msgspec.Struct, frozen=True, kw_only=True):
     """The reason for a fault: the ID of a text in the section `cause` of the catalogues, and its values.
 
@@ -37,6 +44,7 @@ class Cause(msgspec.Struct, frozen=True, kw_only=True):
     # The cause only says that the resource has stopped, and the result of its recovery may say why.
     is_provisional: bool = False
     is_failed_start: bool = False  # A start or a recovery has failed, rather than only a check.
+    untried: UntriedSettings | None = None  # Set if the start has used such settings.
 
     @property
     def is_fact(self) -> bool:

@@ -204,6 +204,10 @@ def _add_fault(symptoms: Symptoms, group: Sequence[Cause], views: dict[str, Hier
         claim_failure(symptoms, fault, views[found.hierarchy], tag=found.tag, node=node)
         if found not in alike and not (found.id == causes.OBSERVED and found.tag == lead.tag):
             fault.add_consequence(describe_diagnosis(found, views[found.hierarchy], [node]))
+        if found.untried is not None:
+            id_ = "untried" if found is lead and _blames_settings(lead, nodes) else "untried-restore"
+            command = found.untried.restore_command
+            fault.add_consequence(finding(id_, files=found.untried.files, node=node, command=command))
         _claim_readiness(symptoms, fault, views[found.hierarchy], node)
     names = [item.name for item in fault.headlines]
     if names and headline_of(fault.headlines[0]).id == "stuck":  # The resource may still be running.
@@ -246,6 +250,8 @@ def _claim_readiness(symptoms: Symptoms, fault: Fault, view: HierarchyView, node
 def describe_diagnosis(cause: Cause, view: HierarchyView, nodes: list[str]) -> Statement:
     """Return a node's diagnosis as a clause that names `nodes`."""
     frame = "cause-on" if cause.is_fact else "cause-waiting" if cause.is_waiting else "cause-of"
+    if _blames_settings(cause, nodes):
+        frame = "cause-untried"
     label = find_label(view, cause.tag)
     values: Values = {**cause.values, "nodes": nodes, "label": label}
     for name in values.keys() & {"why", "line"}:
@@ -270,6 +276,11 @@ def omit_unit(text: str, label: str) -> str:
     return re.sub(rf"^{name} ", "it ", text)
 
 
+def _blames_settings(cause: Cause, nodes: list[str]) -> bool:
+    """Return whether followed settings are the likeliest reason for a failed start on all of `nodes`."""
+    return cause.untried is not None and cause.nodes == nodes and not (cause.is_fact or cause.is_waiting)
+
+
 def _describe_evidence(cause: Cause, view: HierarchyView, nodes: list[str]) -> Statement:
     """Name the resource that a verified fact affects, with what the resource itself has reported."""
     label = find_label(view, cause.tag)
@@ -287,6 +298,9 @@ def _advise(status: StatusReport, view: HierarchyView, alike: Sequence[Cause], n
     values: Values = {**lead.values, "nodes": nodes, "label": find_label(view, lead.tag)}
     if any(found.is_waiting for found in alike):
         return Advice(id="fix-start", values={"nodes": nodes, "label": values["label"]})
+    if lead.untried is not None and _blames_settings(lead, nodes):
+        command = f"{lead.untried.restore_command} && kage recover {lead.tag}"
+        return Advice(id="restore-settings", values={"nodes": nodes}, command=command, node=nodes[0])
     mounted = [item.path for item in status.filesystems if item.hierarchy == view.name]
     if view.owner and values.get("path") in mounted:  # A protected filesystem moves with its hierarchy.
         values["nodes"] = [view.owner]

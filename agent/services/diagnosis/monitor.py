@@ -28,6 +28,7 @@ from agent.executor.probe import Symptom
 from agent.process.resource_cgroup import ResourceGroup
 from agent.runtime.context import ServiceContext
 from agent.runtime.view import LocalResource
+from agent.services.config_files.follow.untried import UntriedSets
 from agent.services.diagnosis.findings import NO_SPACE, Findings, select_cause
 from agent.services.diagnosis.investigation import JOURNAL_DELAY_S, Investigator, Subject
 from agent.services.diagnosis.logs import Period
@@ -76,6 +77,7 @@ class DiagnosisMonitor:
         kits: Callable[[], Mapping[Tag, Kit[Any]]],
         monitor_of: Callable[[Tag], HealthMonitor | None],
         redact: Callable[[str], str],
+        untried: UntriedSets,
     ) -> None:
         self._context = context
         self._activity = activity
@@ -83,6 +85,7 @@ class DiagnosisMonitor:
         self._kits = kits
         self._monitor_of = monitor_of
         self._redact = redact
+        self._untried = untried
         self._episodes = dict[Tag, _Episode]()
         self._ended = dict[
             Tag, tuple[_Episode, float]
@@ -159,6 +162,8 @@ class DiagnosisMonitor:
             elif episode.task is not None:
                 episode.task.cancel()
             del self._episodes[tag]
+            if resource is not None and resource.hierarchy in self._context.config.follow:
+                group.create_task(self._untried.forget_if_running(resource.hierarchy))
             return
         if episode.task is not None and not episode.task.done():
             return
@@ -197,6 +202,7 @@ class DiagnosisMonitor:
         period = self._find_period(resource, episode, result)
         subject = self._describe_subject(resource, period, result)
         findings = self._list_known(subject, resource, result)
+        reads_settings = findings.is_start and _is_application(self._kits()[tag], resource)
         previous = episode.result
         started = self._activity.starts.get(tag, 0.0)
         episode.result = result or previous
@@ -204,6 +210,7 @@ class DiagnosisMonitor:
         async with self._slots:
             await self._investigator.complete(subject, findings)
         cause = await asyncio.to_thread(select_cause, findings)  # A long log takes a while to grade.
+        untried = await self._untried.find(resource.hierarchy) if reads_settings else None
         known = episode.cause
         has_reason = _gives_reason(cause, findings)
         if result is not None and result.action in _STARTS and result.outcome in _FAILURES:
@@ -229,6 +236,7 @@ class DiagnosisMonitor:
             since_time=known.since_time if known else result.time if result else period.since,
             is_waiting=episode.result is None,
             is_failed_start=episode.failed_start is not None,
+            untried=untried,
         )
         episode.unexplained_time = math.inf
         if result is not None and result.action not in _STARTS and not _gives_reason(cause, findings):

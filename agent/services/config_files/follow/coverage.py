@@ -5,6 +5,7 @@ The functions block, and may raise OSError.
 Invariants:
 - No file of the host, no accepted file and no packaged program is covered, even if `compare` names it.
 - A certificate or private key is covered only if `compare` selects it.
+- A file that is only observed or named stays needed, and is offered for the case that the nodes agree on it.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import os
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
@@ -24,9 +25,11 @@ from agent.runtime.comparison.scope import TREE, Scope, always_differs, is_distr
 from agent.runtime.comparison.server_certificates import without_pem_blocks
 from agent.runtime.fingerprint import is_credential
 from agent.services.config_files import disk
-from agent.services.config_files.messages import MAX_FILE_BYTES
+from agent.services.config_files.follow.settings import is_setting, may_select
+from agent.services.config_files.messages import MAX_FILE_BYTES, FileState
 
 ETC = Path("/etc")
+MAX_INCLUDE_DEPTH = 4  # the length of a chain of settings that name each other
 _COMMENT = re.compile(rb"^[ \t]*[#;].*|[ \t]#.*", re.MULTILINE)
 _PATH = re.compile(r"""(?<![^\s"'=,(])(?:/[\w.@+-]+){2,}""")
 _COMPILED = (".db", ".lmdb", ".cdb")  # The application reads a table that each host compiles from the file.
@@ -52,6 +55,7 @@ class Sources(NamedTuple):
     declared: Sequence[Path]  # by the units, their packages and the kits
     listings: Sequence[Path]  # the kits' glob patterns
     used: Sequence[Path]
+    observed: Sequence[Path] | None = None  # the key `uses`, or None if only the files above may follow
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,9 +65,11 @@ class Coverage:
     sources: Sources
     covered: Collection[str]
     needed: Collection[str]
-    mentions: Mapping[str, Collection[str]]  # the paths that each covered file names
+    mentions: Mapping[str, Collection[str]]  # the paths that each covered or offered file names
     stamps: Mapping[str, tuple[int, ...]]  # of the files, and of the directories in which new ones may appear
     token: str
+    # The needed settings that follow once the nodes have agreed on them, each with whether it may be new.
+    offered: Mapping[str, bool] = field(default_factory=dict)
 
     def is_current(self) -> bool:
         """Return whether no file or directory has changed."""
@@ -80,11 +86,25 @@ class Coverage:
             if not (scope.accepts(path) or scope.moves(Path(path)))
         ]
 
+    def select_deleted_settings(self, paths: Iterable[str], scope: Scope) -> list[str]:
+        """Return those of `paths` that `uses` selects, and that do not exist."""
+        return [
+            path
+            for path in paths
+            if selects(self.sources.observed or (), path) and not os.path.lexists(path)
+            if not (scope.accepts(path) or scope.moves(Path(path)))
+        ]
+
     def readers_of(self, path: str) -> list[Reader]:
         """Return the readers that declare a file, else those that name the nearest path, else all daemons."""
         readers = self.sources.readers
         if declaring := [reader for reader in readers if selects(reader.entries, path)]:
             return declaring
+        is_offered = path in self.offered or (
+            path not in self.covered and selects(self.sources.observed or (), path)
+        )
+        if is_offered and (presumed := self._presume_readers(path)):
+            return presumed
         parts = Path(path).parts
         # Many applications name a path in these directories, and some only as an unused default.
         is_shared = path.startswith(("/etc/ssl/", "/etc/pki/"))
@@ -100,6 +120,34 @@ class Coverage:
                 return related
         return [reader for reader in readers if reader.is_daemon]
 
+    def _presume_readers(self, path: str) -> list[Reader]:
+        """Return the readers of the settings that name a file, and the daemons that are named like it."""
+        readers = self.sources.readers
+        found = _find_namesakes(readers, path)
+        for file, paths in self.mentions.items():
+            if path in paths and file != path:
+                declaring = [reader for reader in readers if selects(reader.entries, file)]
+                if not (known := declaring or _find_namesakes(readers, file)):
+                    return [reader for reader in readers if reader.is_daemon or reader in found]
+                found += known
+        return list(dict.fromkeys(found))
+
+
+def _find_namesakes(readers: Iterable[Reader], path: str) -> list[Reader]:
+    """Return the daemons whose unit is named like a file, or else begins like its directory in /etc."""
+    file = Path(path)
+    daemons = {reader: _split_name(Path(reader.unit).stem) for reader in readers if reader.is_daemon}
+    if alike := [reader for reader, words in daemons.items() if words == _split_name(file.stem)]:
+        return alike
+    if not file.is_relative_to(ETC):
+        return []
+    first_word = _split_name(file.relative_to(ETC).parts[0])[0]
+    return [reader for reader, words in daemons.items() if first_word and words[0] == first_word]
+
+
+def _split_name(name: str) -> list[str]:
+    return re.split(r"[-_.@]", name.lower())
+
 
 def survey(sources: Sources, scope: Scope) -> Coverage:
     """Return the coverage of this host's files."""
@@ -112,32 +160,84 @@ def survey(sources: Sources, scope: Scope) -> Coverage:
     mentions = dict[str, Collection[str]]()
     for path in files:
         state, content = disk.read_file(Path(path), scope)
-        is_copyable = state and len(content) <= MAX_FILE_BYTES and (path in named or not state.is_pem)
-        is_compiled = any(os.path.lexists(path + suffix) for suffix in _COMPILED)
-        if state and is_copyable and not is_compiled and _is_own(path, sources, is_pem=state.is_pem):
-            settings = without_pem_blocks(content) if state.is_pem else content
-            mentions[path] = set() if b"\0" in content else find_paths(settings)
+        is_selected = state and (path in named or not state.is_pem)
+        if (
+            state
+            and is_selected
+            and _is_copyable(path, content)
+            and _is_own(path, sources, is_pem=state.is_pem)
+        ):
+            mentions[path] = find_paths(extract_settings(state, content))
+    covered = set(mentions)
+    offered = dict[str, bool]()
+    if sources.observed is not None:
+        offered = _offer_settings(sources.observed, scope, mentions, stamps)
     referenced = _find_referenced({path for paths in mentions.values() for path in paths})
-    needed = {*candidates, *scope.expand([*sources.used, *referenced])}
+    needed = {*candidates, *offered, *scope.expand([*sources.used, *referenced])}
     needed.update(
         [str(link.path) for path in needed if Path(path).is_symlink() for link in links_of(Path(path))]
     )
     needed = {
         path
-        for path in needed.difference(mentions)
+        for path in needed.difference(covered)
         if not (
             is_distributed(path) or always_differs(path) or scope.accepts(path) or scope.moves(Path(path))
         )
     }
-    files = _stamp_all(needed) | files
+    files = _stamp_all(needed) | {path: stamps[path] for path in offered} | files
     return Coverage(
         sources=sources,
-        covered=set(mentions),
+        covered=covered,
         needed=needed,
         mentions=mentions,
         stamps=stamps | files,
         token=hashlib.sha256(ascii((sorted(files.items()), sorted(mentions))).encode()).hexdigest(),
+        offered=offered,
     )
+
+
+def _offer_settings(
+    observed: Sequence[Path],
+    scope: Scope,
+    mentions: dict[str, Collection[str]],
+    stamps: dict[str, tuple[int, ...]],
+) -> dict[str, bool]:
+    """Return the settings in `uses` and those that settings name, and add them to `mentions` and `stamps`.
+
+    A new file may follow only in a directory of `uses`, or as the target of a link, as after a renewal.
+    """
+    offered = dict[str, bool]()
+    trees = [entry for entry in observed if entry.name == TREE]
+    pending = set(scope.expand(observed))
+    naming = list(mentions)
+    for _ in range(MAX_INCLUDE_DEPTH):
+        for file in naming:
+            named = scope.expand(_find_referenced(mentions[file]))
+            pending.update(path for path in named if may_select(Path(file), Path(path)))
+        naming = []
+        for path in sorted(pending.difference(mentions)):
+            stamp = _stamp_all([path])  # A change during the reading must outdate the coverage.
+            if is_setting(Path(path), scope, ETC):
+                state, content = disk.read_file(Path(path), scope)
+                if state and _is_copyable(path, content):
+                    mentions[path] = find_paths(extract_settings(state, content))
+                    stamps.update(stamp)
+                    offered[path] = selects(trees, path)
+                    naming.append(path)
+        pending.clear()
+    targets = {os.path.realpath(path) for path in offered if Path(path).is_symlink()}
+    return {path: may_be_new or path in targets for path, may_be_new in offered.items()}
+
+
+def _is_copyable(path: str, content: bytes) -> bool:
+    return len(content) <= MAX_FILE_BYTES and not any(os.path.lexists(path + suffix) for suffix in _COMPILED)
+
+
+def extract_settings(state: FileState | None, content: bytes) -> bytes:
+    """Return the contents of a file without its certificates and keys, or nothing for a binary file."""
+    if b"\0" in content:
+        return b""
+    return without_pem_blocks(content) if state and state.is_pem else content
 
 
 def find_paths(content: bytes) -> set[str]:
@@ -166,10 +266,10 @@ def _find_referenced(names: Iterable[str]) -> Iterator[Path]:
     """Yield the entries for those named paths that are an application's settings or credentials."""
     for path in map(Path, names):
         with suppress(OSError):
-            is_setting = path.is_relative_to(ETC) and not is_host_wide(path)
+            is_in_etc = path.is_relative_to(ETC) and not is_host_wide(path)
             if path.is_dir():
-                yield from [path / TREE] if is_setting else ()
-            elif path.is_file() and not always_differs(path) and (is_setting or is_credential(path)):
+                yield from [path / TREE] if is_in_etc else ()
+            elif path.is_file() and not always_differs(path) and (is_in_etc or is_credential(path)):
                 yield path
 
 

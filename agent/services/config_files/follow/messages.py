@@ -29,6 +29,15 @@ class Listing(msgspec.Struct, frozen=True, kw_only=True):
     covered: list[str] = []  # the files that may be copied
     needed: list[str] = []  # the other files that the application needs
     error: str = ""
+    # The files that may be copied once the nodes have agreed on them, each with whether it may be new.
+    offered: dict[str, bool] | msgspec.UnsetType = msgspec.UNSET
+
+
+class OwnWords(msgspec.Struct, frozen=True, kw_only=True):
+    """The words in the changed files that work on the owner because of that host's own configuration."""
+
+    addresses: list[str] = []  # those of its interfaces, except loopback and moving ones
+    names: list[str] = []  # those in its /etc/hosts
 
 
 class Proof(msgspec.Struct, frozen=True, kw_only=True):
@@ -43,6 +52,7 @@ class Proof(msgspec.Struct, frozen=True, kw_only=True):
     users: list[str] = []  # the users of the application's processes
     is_current: bool = True  # False if a file has changed again
     error: str = ""
+    own_words: OwnWords | msgspec.UnsetType = msgspec.UNSET
 
 
 _QUERY = compressed(json_of(Query), _MAX_MESSAGE_BYTES)

@@ -14,6 +14,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
+from msgspec import UNSET
+
 from agent.core.ids import HierarchyId, Tag
 from agent.runtime.application_files import ApplicationFiles
 from agent.runtime.comparison.discovery import discover
@@ -88,10 +90,14 @@ class SettingsOwner:
                 scope = self._files.scope(name)
                 recorded = await self._files.history.versions(name)
                 deleted = await self._disk.run(lambda: current.select_deleted(recorded, scope))
+                removed = await self._disk.run(lambda: current.select_deleted_settings(recorded, scope))
         except QUERY_ERRORS as error:
             return Listing(error=describe_error(error))
         return Listing(
-            token=current.token, covered=sorted({*current.covered, *deleted}), needed=sorted(current.needed)
+            token=current.token,
+            covered=sorted({*current.covered, *deleted}),
+            needed=sorted(current.needed),
+            offered={**dict.fromkeys(removed, False), **current.offered} or UNSET,
         )
 
     async def _survey(self, name: HierarchyId) -> Coverage:
@@ -105,7 +111,9 @@ class SettingsOwner:
         scope = self._files.scope(name)
         sources = await self._find_sources(name, scope)
         current = await self._disk.run(lambda: coverage.survey(sources, scope))
-        await self._disk.run(lambda: self._find_placements(current.covered))  # An early bound is a close one.
+        await self._disk.run(
+            lambda: self._find_placements(current.mentions)
+        )  # An early bound is a close one.
         self._cache = {
             other: entry for other, entry in self._cache.items() if other in self._context.config.follow
         }
@@ -138,6 +146,7 @@ class SettingsOwner:
             declared=[*(entry for reader in readers for entry in reader.entries), *settings],
             listings=[Path(item.name) for item in items if item.kind == "listing"],
             used=[*used, *files, *(Path(item.name) for item in items if item.kind in {"link", "program"})],
+            observed=used if name in config.with_0_7_defaults else None,
         )
 
     async def _find_readers(self, tag: Tag, unit: str, scope: Scope) -> list[Reader]:
@@ -185,10 +194,12 @@ class SettingsOwner:
             return Proof(lacks=gap)
         named = {path for file in query.paths for path in current.mentions.get(file, ())}
         pids = await self._prover.find_pids(current)
-        resources = (item for spec in self._context.config.cluster.hierarchies for item in spec.resources)
-        managed = {word for item in resources for thing in item.touches for word in thing.name.split()}
+        managed = bindings.list_managed(self._context.config.cluster.hierarchies)
+        managed |= await self._prover.find_moving_addresses()
+        changed = [path for path in query.paths if path in current.mentions]
         return Proof(
             addresses=await self._disk.run(lambda: bindings.find_addresses(pids, managed)),
+            own_words=await self._disk.run(lambda: bindings.find_own_words(changed, managed, scope)),
             host_name=socket.gethostname().partition(".")[0],
             users=await self._disk.run(lambda: bindings.find_users(pids)),
             packages=await self._prover.find_versions(self._files.packages, current),
@@ -196,9 +207,9 @@ class SettingsOwner:
         )
 
     async def _handle_file_request(self, query: Query) -> FileContent:
-        """Serve one covered file. The proof that follows shows that it was read in the listed state."""
+        """Serve one covered or offered file. The next listing shows that it was read in the listed state."""
         cached = self._cache.get(query.hierarchy)
-        if cached is None or len(query.paths) != 1 or query.paths[0] not in cached.coverage.covered:
+        if cached is None or len(query.paths) != 1 or query.paths[0] not in cached.coverage.mentions:
             return FileContent(error="the file is not covered")
         scope = self._files.scope(query.hierarchy)
         try:

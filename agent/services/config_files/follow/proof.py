@@ -27,6 +27,7 @@ from agent.services.config_files.follow import loads
 from agent.services.config_files.follow.coverage import Coverage, Reader
 from recovery_kits.contract import Kit, Run
 from recovery_kits.databases.kit import DatabaseKit
+from recovery_kits.linux.connections import DynamicAddresses
 
 SETTLE_S = 3.0  # An application may exit a moment after it has started with bad settings.
 # A reload does not read these files, which define the unit and its environment.
@@ -67,7 +68,7 @@ class Prover:
 
     async def find_versions(self, packages: PackageDatabase, coverage: Coverage) -> dict[str, str]:
         """Return the versions of the packages of the application's settings and of its running programs."""
-        paths = set(coverage.covered)
+        paths = {*coverage.covered, *coverage.offered}
         for reader in coverage.sources.readers:
             if pid := (await self._inspect(reader)).main_pid:
                 with suppress(OSError):  # The process has exited, which the proof notices.
@@ -81,6 +82,15 @@ class Prover:
         """Return the processes of the application."""
         instances = [await self._inspect(reader) for reader in coverage.sources.readers]
         return {pid for instance in instances for pid in (instance.main_pid, *instance.pids) if pid}
+
+    async def find_moving_addresses(self) -> set[str]:
+        """Return the addresses that move with a resource although its parameters do not name them."""
+        kits = [
+            kit
+            for kit in self._kits().values()
+            if isinstance(kit, DynamicAddresses) and not kit.is_behind_nat
+        ]
+        return {str(address) for kit in kits for address in await asyncio.to_thread(kit.current_addresses)}
 
     async def _inspect(self, reader: Reader) -> loads.Instance:
         if reader.unit:

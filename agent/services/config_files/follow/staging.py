@@ -16,6 +16,8 @@ import asyncio
 import errno
 import hashlib
 import logging
+import os
+import shlex
 import shutil
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -44,6 +46,7 @@ from recovery_kits.contract import CommandFailed
 DIRECTORY = "staged-files"  # in the state directory
 BACKUPS = f"{disk.BACKUPS}/followed"
 MAX_BACKUPS = 20  # the sets of previous versions that are kept for each hierarchy
+RESTORE_SCRIPT = "restore.sh"  # in the directory of a set's previous versions
 MAX_LISTED_PATHS = 10
 START_TIMEOUT_S = 3.0
 PREPARE_TIMEOUT_S = 60.0
@@ -101,9 +104,11 @@ class Journal:
         files.sort(key=lambda file: copy_rank(file.after, file.before))
         stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
         backup = self._backups / f"{stamp}-{time.time_ns() % 10**9:09}"
-        replace_file(self._prepared, msgspec.json.encode(StagedSet(owner, str(backup), files)))
+        staged = StagedSet(owner, str(backup), files)
+        replace_file(self._prepared, msgspec.json.encode(staged))
         for directory in (self._backups.parent.parent, self._backups.parent, self._backups, backup):
             directory.mkdir(mode=0o700, exist_ok=True)
+        replace_file(backup / RESTORE_SCRIPT, _build_restore_script(staged))
         for file in files:
             content = present[file.path][1]
             if file.before is not None:
@@ -155,10 +160,33 @@ class Journal:
         return StagedSet(staged.owner, staged.backup, installed)
 
     def finish(self) -> None:
-        """Delete the journal of a completed set, and the oldest previous versions."""
-        disk.remove_file(self._committed)
+        """Keep the journal of a completed set as that of an untried one, and delete the oldest sets."""
+        disk.rename_file(self._committed, f"{self._name}@{time.time_ns():020}.untried")
+        for journal in self._list_untried()[:-MAX_BACKUPS]:
+            journal.unlink(missing_ok=True)
         for backup in sorted(self._backups.glob("*"))[:-MAX_BACKUPS]:
             shutil.rmtree(backup, ignore_errors=True)
+
+    def find_untried(self) -> StagedSet | None:
+        """Return the latest untried set whose files are all in place, and that can be undone, or None."""
+        for journal in reversed(self._list_untried()):
+            staged = _read(journal)
+            can_restore = staged is not None and Path(staged.backup, RESTORE_SCRIPT).is_file()
+            if staged and can_restore and all(map(self._is_in_place, staged.files)):
+                return staged
+        return None
+
+    def forget_untried(self) -> None:
+        """Delete the journals of the untried sets."""
+        for journal in self._list_untried():
+            journal.unlink(missing_ok=True)
+
+    def _list_untried(self) -> list[Path]:
+        return sorted(self._committed.parent.glob(f"{self._name}@*.untried"))
+
+    def _is_in_place(self, file: StagedFile) -> bool:
+        state = self._state_of(file)
+        return _is_same(state, file.after) and state != file.before
 
     def _state_of(self, file: StagedFile) -> FileState | None:
         return disk.read_file(Path(file.path), self._scope)[0]
@@ -179,6 +207,25 @@ def _read(path: Path) -> StagedSet | None:
     if document.state is DocumentState.UNKNOWN_FORMAT:
         raise OSError(errno.EINVAL, "the file has an unknown format; delete it", str(path))
     return document.content
+
+
+def describe_restore(staged: StagedSet) -> str:
+    """Return the command that restores the versions which a set has replaced."""
+    return shlex.join(["sh", f"{staged.backup}/{RESTORE_SCRIPT}"])
+
+
+def _build_restore_script(staged: StagedSet) -> bytes:
+    """Return a shell script that undoes a set. Copying the whole backup would also alter the directories."""
+    commands = list[list[str]]()
+    for file in sorted(staged.files, key=lambda file: copy_rank(file.before, file.after)):
+        if file.before is None:
+            commands.append(["rm", "-f", file.path])
+        else:
+            commands.append(["cp", "-aT", "--remove-destination", staged.backup + file.path, file.path])
+    if any("/systemd/system/" in file.path for file in staged.files):
+        commands.append(["systemctl", "daemon-reload"])
+    header = f"# Restores the files that the settings from {staged.owner} have replaced.\nset -e\n"
+    return os.fsencode(header + "".join(f"{shlex.join(command)}\n" for command in commands))
 
 
 def _is_same(first: FileState | None, second: FileState | None) -> bool:

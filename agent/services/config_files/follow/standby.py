@@ -2,7 +2,8 @@
 
 Invariants:
 - A set is installed only on a standby with the owner's packages and code, and each path that it newly names.
-- A set that makes the application listen on the owner's own address is not installed.
+- A set that adds an address that only the owner has, or a name from only its /etc/hosts, is not installed.
+- An offered file replaces or removes only a file that is a setting on this node, too.
 - Nothing is copied during the maintenance of the hierarchy or of this node.
 - A hierarchy without `follow` causes no request and no disk access.
 """
@@ -13,7 +14,7 @@ import asyncio
 import math
 import os
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -31,8 +32,7 @@ from agent.runtime.comparison.versions import MISSING, Change
 from agent.runtime.context import ServiceContext
 from agent.services.config_files import disk
 from agent.services.config_files.descriptions import describe_error
-from agent.services.config_files.follow import bindings, plan
-from agent.services.config_files.follow.coverage import find_paths
+from agent.services.config_files.follow import bindings, coverage, plan
 from agent.services.config_files.follow.messages import (
     CATCH_UP,
     CATCH_UP_S,
@@ -40,9 +40,11 @@ from agent.services.config_files.follow.messages import (
     GET_LISTING,
     GET_PROOF,
     Listing,
+    OwnWords,
     Proof,
     Query,
 )
+from agent.services.config_files.follow.settings import is_setting
 from agent.services.config_files.follow.staging import StagedSets, list_paths
 from agent.services.config_files.messages import FileContent
 from agent.system.blocking import DiskRunner
@@ -57,6 +59,10 @@ UNPROVED_GRACE_S = 600.0  # An operator may take this long between an edit and t
 DISK_TIMEOUT_S = 10.0
 MAX_SET_BYTES = 16 << 20
 _OWN_ADDRESS = "listen on all addresses, or give the standby its own line and use `--accept FILE:SETTING`"
+_OWNERS_ADDRESS = (
+    "use an address that moves, or give the standby its own line and use `--accept FILE:SETTING`"
+)
+_OWNERS_NAME = "add the name to /etc/hosts on the standby, or remove it from that of the owner if DNS has it"
 _ERRORS = (CommandFailed, OSError, ValueError)
 
 
@@ -196,10 +202,15 @@ class SettingsFollower:
         self, name: HierarchyId, owner: NodeId, listing: Listing
     ) -> tuple[_Obstacle | None, list[str]]:
         """Copy the owner's changes. Return the obstacle that has prevented it, and the files concerned."""
-        paths = [*listing.covered, *listing.needed]
+        offered = listing.offered or {}
+        paths = [*listing.covered, *listing.needed, *offered]
         verdicts = await self._files.history.compare(owner, name, paths)
         changes = {path: verdict.change for path, verdict in verdicts.items()}
-        copies, conflicts, uncovered = plan.choose(changes, set(listing.covered), set(listing.needed))
+        covered = set(listing.covered)
+        if agreed := plan.select_agreed(offered, verdicts):
+            scope = self._files.scope(name)
+            covered.update(await self._disk.run(lambda: _select_replaceable(agreed, scope)))
+        copies, conflicts, uncovered = plan.choose(changes, covered, set(listing.needed))
         changed = sorted(path for path in {*paths} if changes.get(path) is Change.OWNER)
         if conflicts:
             return _Obstacle(message("follow-conflict", items=list_paths(conflicts))), [*conflicts, *changed]
@@ -220,10 +231,10 @@ class SettingsFollower:
             return obstacle
         sources = await self._fetch(owner, query, verdicts)
         scope = self._files.scope(name)
-        if bound := await self._disk.run(
-            lambda: bindings.find_bound_file(sources, proof.addresses, proof.host_name, scope)
-        ):
-            return _Obstacle(message("follow-bound", item=bound[0], address=bound[1]), remedy=_OWN_ADDRESS)
+        hierarchies = self._context.config.cluster.hierarchies
+        managed = bindings.list_managed(hierarchies) if proof.addresses or proof.own_words else set[str]()
+        if obstacle := await self._disk.run(lambda: _find_binding(sources, proof, managed, scope)):
+            return obstacle
 
         def may_commit() -> bool:
             return self._source_of(name) == owner and self._context.config.digest == digest
@@ -300,10 +311,31 @@ class SettingsFollower:
             context.conditions.set(Kind.SETTINGS_HELD, name, text, hierarchy=name)
 
 
+def _select_replaceable(paths: Sequence[str], scope: Scope) -> list[str]:
+    """Return the offered files that this host lacks, or that are settings here, too."""
+    return [
+        path for path in paths if not os.path.lexists(path) or is_setting(Path(path), scope, coverage.ETC)
+    ]
+
+
+def _find_binding(
+    sources: Mapping[str, FileContent], proof: Proof, managed: Collection[str], scope: Scope
+) -> _Obstacle | None:
+    """Return the obstacle if the new versions add something that can work only on the owner."""
+    if found := bindings.find_bound_file(sources, proof.addresses, proof.host_name, scope, managed=managed):
+        return _Obstacle(message("follow-bound", item=found[0], address=found[1]), remedy=_OWN_ADDRESS)
+    words = proof.own_words or OwnWords()
+    if found := bindings.find_owners_address(sources, words.addresses, managed, scope):
+        return _Obstacle(message("follow-address", item=found[0], address=found[1]), remedy=_OWNERS_ADDRESS)
+    if found := bindings.find_owners_name(sources, words.names, scope):
+        return _Obstacle(message("follow-name", item=found[0], name=found[1]), remedy=_OWNERS_NAME)
+    return None
+
+
 def _find_missing(proof: Proof, paths: Sequence[str], scope: Scope) -> list[str]:
     """Return the paths that only the new versions name, and that this host neither has nor receives."""
     current = b"\n".join(disk.read_file(Path(path), scope)[1] for path in paths)
-    already_named = find_paths(current)
+    already_named = coverage.find_paths(current)
     return sorted(
         {
             required
