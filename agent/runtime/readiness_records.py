@@ -24,11 +24,11 @@ from agent.runtime.known_shortfalls import KnownShortfalls
 from agent.runtime.readiness_schedule import CHECK_INTERVAL_S
 from agent.runtime.record_file import RecordFile, emit_to
 from agent.system.clock import boottime_ms
-from agent.system.readiness_checks import CheckId
+from agent.system.readiness_checks import SETTINGS_CHECKS, CheckId
 from agent.system.stores import StoreKind
 
 FILE_NAME = "readiness.json"
-_IDENTIFIED_CHECKS = frozenset({CheckId.AWS_ACCESS, CheckId.FENCING, CheckId.CANNOT_START})
+_IDENTIFIED_CHECKS = frozenset({CheckId.AWS_ACCESS, CheckId.FENCING, CheckId.CANNOT_START, *SETTINGS_CHECKS})
 
 
 class Shortfall(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -92,10 +92,15 @@ class ReadinessRecords:
             del self._records[name]
             self._quiet_until_s.pop(name, None)
         if self._records != self._published:
-            self._published = records = dict(self._records)
+            self._published = dict(self._records)
+            # The peers get only the first few problems, among which settings must not hide a graver one.
+            problems = {
+                name: sorted(record.shortfalls, key=lambda found: found.check in SETTINGS_CHECKS)
+                for name, record in self._records.items()
+            }
             self._known.publish(
-                {name: [found.problem for found in record.shortfalls] for name, record in records.items()},
-                {name: list(map(_shared_phrase, record.shortfalls)) for name, record in records.items()},
+                {name: [found.problem for found in shortfalls] for name, shortfalls in problems.items()},
+                {name: list(map(_shared_phrase, shortfalls)) for name, shortfalls in problems.items()},
             )
         self._known.send_missing()
         if changed := tuple(

@@ -39,6 +39,7 @@ class CheckId(StrEnum):
     USED_FILE = "used-file"
     USED_DIRECTORY = "used-directory"
     PORT_OCCUPIED = "port-occupied"
+    PORT_BLOCKED = "port-blocked"
     FILE_DIFFERS = "file-differs"
     LINK_DIFFERS = "link-differs"
     SETTINGS_DIFFER = "settings-differ"
@@ -162,6 +163,10 @@ CHECKS: dict[CheckId, Row] = {
         needs_0_7_defaults=True,
     ),
     CheckId.PORT_OCCUPIED: Row("Another process listens on a port of a unit.", _FATAL),
+    CheckId.PORT_BLOCKED: Row(
+        'A port answers on the owner, but is filtered on the standby. The check needs `defaults = "0.7"`.',
+        _FATAL._replace(prevents_return=False),  # The previous owner has just served behind its firewall.
+    ),
     CheckId.FILE_DIFFERS: Row(
         "A script, a unit, a program, a numeric ID, or a required file outside `/etc` differs.", _PROBLEM
     ),
@@ -206,6 +211,8 @@ KIT_CODES = {
     "cannot-start": CheckId.CANNOT_START,
     "denied": CheckId.AWS_ACCESS,
 }
+# With only these problems, a standby would run the service, but not with the owner's settings.
+SETTINGS_CHECKS = frozenset(check for check, row in CHECKS.items() if row.effect is _SETTINGS)
 _BY_SUBJECT = {TRIAL: CheckId.TRIAL, "quorum": CheckId.QUORUM, "lease": CheckId.LEASE}
 
 

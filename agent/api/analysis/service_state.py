@@ -12,8 +12,9 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from agent.api.analysis.lookup import RUNNING_STATES, is_left_running, is_restarting, stopped_resources
-from agent.api.reports import HierarchyView, ResourceView, StatusReport, WaitView
+from agent.api.reports import HierarchyOnNode, HierarchyView, ResourceView, StatusReport, WaitView
 from agent.system.operation_record import PROTECT, OperationRecord
+from agent.system.readiness_checks import SETTINGS_CHECKS, CheckId
 
 SERVING, INTERRUPTED, UNKNOWN = "serving", "interrupted", "unknown"
 _UNPROBED_KITS = {
@@ -150,6 +151,26 @@ def health_during_restart(status: StatusReport, hierarchy: HierarchyView) -> str
 def standbys(status: StatusReport, hierarchy: HierarchyView) -> list[str]:
     """Return the nodes for which no obstacle to a takeover from the owner is known."""
     return [name for name in list_willing(status, hierarchy) if not hierarchy.nodes[name].shortfalls]
+
+
+def list_with_other_settings(status: StatusReport, hierarchy: HierarchyView) -> list[str]:
+    """Return the nodes that could take over, but would not run with the owner's settings."""
+    return [name for name in list_willing(status, hierarchy) if differs_in_settings(hierarchy.nodes[name])]
+
+
+def differs_in_settings(view: HierarchyOnNode) -> bool:
+    """Return whether a standby has readiness problems, all of which are differences in settings."""
+    checks = [(phrase or {}).get("check") for phrase in view.shortfall_phrases]
+    return len(checks) == len(view.shortfalls) > 0 and SETTINGS_CHECKS.issuperset(checks)
+
+
+def has_own_changes(view: HierarchyOnNode) -> bool:
+    """Return whether a standby's settings are known to have a change that the owner's lack."""
+    return any(
+        phrase.get("check") in {CheckId.CHANGED_ON_STANDBY, CheckId.CONFLICT}
+        or phrase.get("cause", {}).get("id") == "changed-on-former-owner"
+        for phrase in filter(None, view.shortfall_phrases)
+    )
 
 
 def list_willing(status: StatusReport, hierarchy: HierarchyView) -> list[str]:

@@ -14,7 +14,15 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from msgspec.structs import replace
 
 from agent.api.analysis.lookup import find_label
-from agent.api.analysis.service_state import INTERRUPTED, SERVING, has_standby, list_willing, service_state
+from agent.api.analysis.service_state import (
+    INTERRUPTED,
+    SERVING,
+    has_own_changes,
+    has_standby,
+    list_willing,
+    list_with_other_settings,
+    service_state,
+)
 from agent.api.analysis.verdict import CHECK_SERVICE, hierarchy_health
 from agent.api.reports import (
     Advice,
@@ -185,6 +193,12 @@ class Symptoms:
         if not views:
             return None
         names = [view.name for view in views]
+        differing = [
+            [view.nodes[node] for node in list_with_other_settings(self.status, view)] for view in views
+        ]
+        if all(differing):
+            is_older = not any(has_own_changes(node) for nodes in differing for node in nodes)
+            return finding("older-settings" if is_older else "other-settings", names=names)
         if any(list_willing(self.status, view) for view in views):
             return finding("at-risk", names=names)
         if len(views) == 1 and views[0].owner and service_state(self.status, views[0]) == SERVING:

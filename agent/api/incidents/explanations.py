@@ -124,6 +124,7 @@ class Explainer:
             tag, node = failed
             return next((item for item in entries if tag in item.explains.tags and node in item.nodes), None)
         (kind,) = classify(why)
+        kind = FaultKind.APPLICATION if kind is FaultKind.SETTINGS else kind  # One entry covers both.
         node = why.get("node", why.get("what"))
         if node is not None and kind is not FaultKind.CLIENT_PATH:  # That symptom names the prober.
             entries = [entry for entry in entries if node in entry.nodes]

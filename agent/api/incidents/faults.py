@@ -10,7 +10,7 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from agent.core.phrases import Phrase
-from agent.system.readiness_checks import CheckId
+from agent.system.readiness_checks import SETTINGS_CHECKS, CheckId
 
 
 class FaultKind(IntEnum):
@@ -23,6 +23,7 @@ class FaultKind(IntEnum):
     CLIENT_PATH = 5
     CONDITION = 6
     BACKENDS = 7
+    SETTINGS = 8  # A standby could take over, but not with the owner's settings.
 
 
 class Fault(NamedTuple):
@@ -66,6 +67,8 @@ def classify(cause: object) -> set[FaultKind]:
         return {FaultKind.CONDITION}
     if cause.get("check") in ACCESS_CHECKS:
         return {FaultKind.ACCESS}
+    if cause.get("check") in SETTINGS_CHECKS:
+        return {FaultKind.SETTINGS}
     id_ = str(cause.get("id"))
     if id_ in _INNER_CAUSE:
         return classify(cause.get(_INNER_CAUSE[id_]))

@@ -29,6 +29,7 @@ from agent.system.readiness_checks import CheckId
 FAILURE_GRACE_S = 2.0  # lets the reports and events of one change arrive
 BACKEND_GRACE_S = 15.0  # lets a load balancer check backends that have just started
 DOUBT_GRACE_S = 30.0
+SETTINGS_GRACE_S = 900.0  # lets an operator or `follow` complete a change on every node
 OVERRUN_S = 600.0  # the time that planned work may take
 
 
@@ -283,6 +284,12 @@ def _observe_standby(status: StatusReport, hierarchy: HierarchyView) -> Observat
     """Return whether a hierarchy that serves its clients has a standby, or why it has none."""
     if ready := service.standbys(status, hierarchy):
         return Observation(State.OK, nodes=ready)
+    if differing := service.list_with_other_settings(status, hierarchy):
+        # The hierarchy has a standby, so only the settings can become an incident.
+        if hierarchy.maintenance is not None:
+            return _IN_MAINTENANCE
+        faults = [_describe_settings(name, hierarchy.nodes[name]) for name in differing]
+        return Observation(State.OK, nodes=differing, grace_s=SETTINGS_GRACE_S, faults=faults)
     operations = service.find_barring_operations(status, hierarchy)
     if operations and hierarchy.maintenance is None:
         return Observation(
@@ -328,6 +335,8 @@ def _list_faults(status: StatusReport, hierarchy: HierarchyView) -> list[Fault]:
     has_owner = any(node.name == hierarchy.owner and node.standing in REACHABLE for node in status.nodes)
     if not has_owner or hierarchy.maintenance is not None or service.has_standby(status, hierarchy):
         return []
+    if service.list_with_other_settings(status, hierarchy):
+        return []
     return [
         fault
         for node in status.nodes
@@ -353,11 +362,16 @@ def _find_faults(status: StatusReport, hierarchy: HierarchyView, node: NodeView)
         yield Fault(FaultKind.ACCESS, name, message("incident-no-arbiter", node=name))
     elif checks & ACCESS_CHECKS:
         yield Fault(FaultKind.ACCESS, name, _describe_shortfalls(name, view))
-    elif view.shortfalls:
+    elif view.shortfalls and not service.differs_in_settings(view):
         why = _describe_shortfalls(name, view)
         yield Fault(FaultKind.APPLICATION, name, why, may_be_planned=CheckId.CANNOT_START not in checks)
     elif failed := service.failed_on(hierarchy, name):
         yield Fault(FaultKind.APPLICATION, name, describe_failure(failed[0], name, ""), may_be_planned=True)
+
+
+def _describe_settings(node: str, view: HierarchyOnNode) -> Fault:
+    check = CheckId.CHANGED_ON_STANDBY if service.has_own_changes(view) else CheckId.SETTINGS_DIFFER
+    return Fault(FaultKind.SETTINGS, node, Phrase({**_describe_shortfalls(node, view), "check": check.value}))
 
 
 def _list_checks(view: HierarchyOnNode) -> set[str]:

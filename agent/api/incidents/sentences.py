@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from agent.api.incidents.faults import FaultKind, classify
 from agent.api.incidents.observations import Observation, State
 from agent.core.phrases import Phrase, message
 from agent.i18n import LANGUAGES, in_english, texts
 from agent.notify.incident import Announcement, Subject, Topic
+from agent.system.readiness_checks import CheckId
 
 MAX_WORDS = 45  # for the sentence and the action; the last lines of an email have another five
 _MIN_CAUSE_WORDS = 22  # An action that would leave fewer words for a long cause is left to `kage status`.
@@ -72,6 +74,28 @@ def describe_opening(subject: Subject, why: Phrase, *, is_certain: bool, is_serv
     if subject.topic is Topic.STANDBY:
         return message("incident-no-standby", name=subject.service, why=why)
     return message("incident-down" if is_certain else "incident-maybe-down", name=subject.service, why=why)
+
+
+def is_about_settings(symptom: Phrase) -> bool:
+    """Return whether the only fault behind an incident is that the standbys' settings differ."""
+    return classify(symptom) == {FaultKind.SETTINGS}
+
+
+def describe_settings(name: str, symptom: Phrase, why: Phrase) -> Phrase:
+    """Return the sentence that opens an incident about settings, in a form that every release can render."""
+    if all(clause["check"] == CheckId.SETTINGS_DIFFER for clause in symptom["clauses"]):
+        return _for_every_release(message("incident-older-settings", name=name, why=why))
+    return _for_every_release(message("incident-other-settings", name=name, why=why))
+
+
+def describe_settings_resolution(name: str, length_s: float, why: Phrase) -> Phrase:
+    """Return the sentence that resolves an incident about settings."""
+    duration = describe_duration(length_s)
+    return _for_every_release(message("incident-settings-back", name=name, duration=duration, why=why))
+
+
+def _for_every_release(sentence: Phrase) -> Phrase:
+    return Phrase({**translate(lambda language: texts(language).render(sentence)), "why": sentence["why"]})
 
 
 def describe_resolution(

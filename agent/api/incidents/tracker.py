@@ -35,6 +35,7 @@ from agent.api.incidents.observations import (
     FAILURE_GRACE_S,
     OVERRUN_S,
     REMOVED,
+    SETTINGS_GRACE_S,
     Observation,
     State,
     is_kept_down,
@@ -145,6 +146,10 @@ class _Watch:
             self.stranded_at = now
 
 
+def _find_grace_s(kind: FaultKind) -> float:
+    return SETTINGS_GRACE_S if kind is FaultKind.SETTINGS else DOUBT_GRACE_S
+
+
 class IncidentTracker:
     """One voter's view of the incidents. Call `update`, and then announce and `enter` whatever is `due`."""
 
@@ -160,7 +165,7 @@ class IncidentTracker:
     def is_quiet(self) -> bool:
         """Return whether no announcement can become due unless the state changes."""
         deadlines = (at for watch in self._watches.values() for at in watch.fault_deadlines.values())
-        return all(self._now > at + RECENT_S for at in deadlines) and all(
+        return all(abs(self._now - at) > RECENT_S for at in deadlines) and all(
             (watch.seen.state in _WELL and watch.episode is None and not self._is_open(subject))
             or self._now - watch.changed_at > OVERRUN_S + RECENT_S
             for subject, watch in self._watches.items()
@@ -337,7 +342,7 @@ class IncidentTracker:
             if fault.kind in explained or is_drill or (fault.may_be_planned and not self._is_open(subject)):
                 continue
             key = (fault.kind, fault.may_be_planned)
-            grace_s = OVERRUN_S if fault.may_be_planned and follows_work else DOUBT_GRACE_S
+            grace_s = OVERRUN_S if fault.may_be_planned and follows_work else _find_grace_s(fault.kind)
             deadlines[key] = watch.fault_deadlines.get(key, self._now + grace_s)
         watch.fault_deadlines = deadlines
 
@@ -429,7 +434,8 @@ class IncidentTracker:
             for fault in watch.seen.faults
             if deadlines.get((fault.kind, fault.may_be_planned), math.inf) <= self._now + DOUBT_GRACE_S
         ]
-        since = self._status.time - (self._now - min(deadlines.values())) - DOUBT_GRACE_S
+        kind, _ = first = min(deadlines, key=deadlines.__getitem__)
+        since = self._status.time - (self._now - deadlines[first]) - _find_grace_s(kind)
         why = message("clauses", clauses=causes)
         return self._announce(subject, why, since, is_certain=watch.seen.is_certain, is_serving=is_serving)
 
@@ -481,6 +487,8 @@ class IncidentTracker:
             is_certain=is_certain,
             is_serving=is_serving,
         )
+        if sentences.is_about_settings(why):
+            describe = partial(sentences.describe_settings, subject.service, why)
         return Announcement(
             service=subject.service,
             topic=subject.topic,
@@ -539,6 +547,9 @@ class IncidentTracker:
         peers = [node.name for node in self._status.nodes if node.standing == "alive"]
         if watch.seen.state not in _WELL or (opening.condition and opening.why.get("node") in peers):
             return None
+        is_about_settings = sentences.is_about_settings(Phrase(opening.why))
+        if is_about_settings and watch.seen.faults:
+            return None
         is_flapping = self._is_flapping(opening.subject, opening.time_ms / 1_000, opening.series)
         due_at = watch.changed_at + (
             FLAP_SETTLE_S if is_flapping and watch.seen.state is State.OK else SETTLE_S
@@ -563,6 +574,8 @@ class IncidentTracker:
         has_moved_on = has_moved_on and self._are_peers_current and not opening.is_about_client_path
 
         def describe(why: Phrase) -> Phrase:
+            if is_about_settings and watch.seen.state is State.OK:
+                return sentences.describe_settings_resolution(opening.service, length_s, why)
             return sentences.describe_resolution(
                 replace(opening, why=why),
                 watch.seen,

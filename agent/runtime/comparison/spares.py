@@ -20,7 +20,7 @@ from agent.runtime.comparison.file_rules import tree_fingerprint
 from agent.runtime.comparison.scope import TREE, Scope, is_backup, is_leftover, selects
 
 _COMMENT = re.compile(r"(?:^[ \t]*[#;]|[ \t]#).*", re.MULTILINE)
-_WORD = re.compile(r"""[^\s"'`=,;:()<>|&]+""")
+_TOKEN = re.compile(r"""[^\s"'`=,;:()<>|&]+""")
 _WILDCARD = re.compile(r"[*?[]")
 _VARIABLE = re.compile(r"[$%{}]")
 
@@ -109,24 +109,24 @@ def _find_selected(path: str, spares: Mapping[str, str]) -> list[str]:
     if b"\0" in facts.head:
         return []
     text = _COMMENT.sub("", facts.head.decode(errors="surrogateescape"))
-    words = {word.rstrip("/") for word in _WORD.findall(text)}
-    names = {word.rpartition("/")[2] for word in words}
+    tokens = {token.rstrip("/") for token in _TOKEN.findall(text)}
+    names = {token.rpartition("/")[2] for token in tokens}
     patterns = set(_find_patterns(text, PurePath(path).parent))
     return [
         spare
         for spare, original in spares.items()
         if PurePath(spare).name in names
         or any(_matches(PurePath(spare), pattern) for pattern in patterns)
-        or (PurePath(spare).parent.as_posix() in words and _is_like_its_original(spare, original))
+        or (PurePath(spare).parent.as_posix() in tokens and _is_like_its_original(spare, original))
     ]
 
 
 def _find_patterns(text: str, directory: PurePath) -> Iterator[str]:
     """Yield the glob patterns in the settings of `directory`. A relative one may have any base."""
     for line in filter(_WILDCARD.search, text.splitlines()):
-        for word in filter(_WILDCARD.search, _WORD.findall(line)):
+        for token in filter(_WILDCARD.search, _TOKEN.findall(line)):
             parts = list[str]()
-            for part in word.split("/"):
+            for part in token.split("/"):
                 parts = [] if part in {".", ".."} or _VARIABLE.search(part) else [*parts, part]
             if any(part and not _WILDCARD.search(part) for part in parts[:-1]):
                 yield "/".join(parts)
