@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -12,7 +13,7 @@ from msgspec.structs import replace
 from agent.runtime.comparison.scope import Scope
 from agent.services.config_files import disk, service
 from agent.services.config_files.messages import MAX_FILE_BYTES, Difference, FileContent, FileRequest
-from tests.runtime.test_readiness import pair
+from tests.runtime.test_readiness import certificate, pair
 from tests.support.capabilities import ROOT, needs
 from tests.support.in_process_agent import ME, PEER
 from tests.support.waiting import on_loop
@@ -66,6 +67,26 @@ def test_only_links_of_root_are_followed(tmp_path: Path) -> None:
     os.lchown(link, 1, 1)
     with pytest.raises(PermissionError):
         disk.write_file(link / path.name, source.state, b"new", {})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("days", "is_accepted"), [(60, True), (30, False)])
+@on_loop
+async def test_own_certificate_is_accepted_only_with_the_same_expiry(
+    tmp_path, monkeypatch, days, is_accepted
+):
+    path = tmp_path / "server.pem"
+    certificate(path, 60)
+    on_owner = disk.read_content(path, Scope()).state
+    async with pair(tmp_path) as (owner, standby):
+        (name,) = owner.node.context.machines
+        monkeypatch.setattr(owner.readiness.needs, "_files", lambda _name: [path])
+        reply = await owner.readiness.needs._handle_needs_request(name)
+        certificate(path, days)
+        difference = Difference(str(path), on_owner, disk.read_content(path, Scope()).state)
+        files = service.ConfigFiles(standby.context, standby.readiness)
+        files._context = Mock(rpc=Mock(call=AsyncMock(return_value=reply)))
+        assert await files._find_own_certificates(ME, name, [difference]) == [str(path)] * is_accepted
 
 
 @pytest.mark.slow

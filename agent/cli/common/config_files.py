@@ -22,6 +22,7 @@ class StandbyFile(NamedTuple):
     difference: Difference
     is_surveyed: bool = False  # The file is printed or copied only if the operator names it.
     change: Change = Change.UNKNOWN
+    is_own_certificate: bool = False  # The readiness check accepts the difference.
 
     def is_among(self, paths: Sequence[Path | str]) -> bool:
         """Return whether the file is one of `paths`, or below one of them.
@@ -60,7 +61,10 @@ def find_differences(
             found = [StandbyFile(hierarchy.name, node, item) for item in report.differences]
             found += [StandbyFile(hierarchy.name, node, item, is_surveyed=True) for item in report.surveyed]
             found = [
-                file._replace(change=report.changes.get(file.difference.path, Change.UNKNOWN))
+                file._replace(
+                    change=report.changes.get(file.difference.path, Change.UNKNOWN),
+                    is_own_certificate=file.difference.path in report.own_certificates,
+                )
                 for file in found
             ]
             files += sorted(
@@ -94,10 +98,12 @@ def copy_to_standbys(client: AgentClient, name: str, paths: Sequence[Path | str]
 
 def describe_unmatched(entries: Iterable[Path | str], differing: Sequence[str] = ()) -> Iterator[str]:
     """Yield a warning for each entry of `--accept` that neither exists here nor covers a differing path."""
-    from agent.runtime.comparison.scope import TREE, Scope, split_setting  # noqa: PLC0415 (slow to load)
+    from agent.runtime.comparison.scope import PORTS, TREE, Scope, split_setting  # noqa: PLC0415 (slow to load)
 
     for entry in map(str, entries):
         path, setting = split_setting(entry.removesuffix(f"/{TREE}"))
+        if path.rstrip("0123456789").removesuffix("/") == PORTS:
+            continue
         if not os.path.lexists(path) and not any(map(Scope([Path(path)]).accepts, differing)):
             yield f"{path} does not exist on this node, so `--accept {entry}` may be mistyped."
         elif setting and Path(path).is_file():

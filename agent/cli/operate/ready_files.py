@@ -46,6 +46,7 @@ def run_ready(options: Namespace) -> int:
 
 def _show(options: Namespace, client: AgentClient, hierarchy: HierarchyView) -> int:
     found, errors = find_differences(client, hierarchy)
+    found = [file for file in found if not file.is_own_certificate]
     files = [file for file in found if file.difference.is_checked or not file.is_surveyed]
     others = [file for file in found if file.is_surveyed and not file.difference.is_checked]
     if options.json:

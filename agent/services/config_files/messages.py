@@ -56,6 +56,7 @@ class FileReport(msgspec.Struct, frozen=True, kw_only=True):
     backup: str = ""
     surveyed: list[Difference] = []  # the further differences, which are printed or copied only by name
     changes: dict[str, Change] = {}  # the cause of each difference, by path, as far as it has a history
+    own_certificates: list[str] = []  # the differing certificates that the readiness check accepts
 
 
 class Survey(msgspec.Struct, frozen=True, kw_only=True):

@@ -25,12 +25,14 @@ from agent.i18n import in_english
 from agent.runtime.application_files import ApplicationFiles
 from agent.runtime.comparison.directions import describe_cause, describe_commands
 from agent.runtime.comparison.discovery import discover
+from agent.runtime.comparison.file_rules import VALID_UNTIL
+from agent.runtime.comparison.needs import GET_NEEDS
 from agent.runtime.comparison.scope import TREE, Scope, is_distributed, selects
 from agent.runtime.comparison.versions import Change
 from agent.runtime.context import ServiceContext
 from agent.runtime.fingerprint import HostFacts
 from agent.services.config_files import disk, images, survey
-from agent.services.config_files.descriptions import describe_error
+from agent.services.config_files.descriptions import describe_error, differs_inside
 from agent.services.config_files.messages import (
     MAX_FILE_BYTES,
     TIMEOUT_S,
@@ -166,7 +168,28 @@ class ConfigFiles:
             notes=[*notes, *omissions, *manifest.notes],
             surveyed=surveyed,
             changes=changes,
+            own_certificates=await self._find_own_certificates(owner, name, differences),
         )
+
+    async def _find_own_certificates(
+        self, owner: NodeId, name: HierarchyId, differences: list[Difference]
+    ) -> list[str]:
+        """Return the differing files that are compared by their expiry date, and have the same one."""
+        paths = {
+            item.path
+            for item in differences
+            if item.on_owner and item.on_owner.is_pem and differs_inside(item)
+        }
+        if not paths:
+            return []
+        needs = await self._context.rpc.call(owner, GET_NEEDS, name)
+        facts = [
+            fact
+            for fact in needs.current_fingerprints()
+            if fact.kind == "file" and fact.name in paths and fact.value.startswith(VALID_UNTIL)
+        ]
+        ours = await self._facts.fingerprints((fact.item() for fact in facts), self._files.scope(name))
+        return sorted({fact.name for fact in facts if ours.get(fact.item()) == fact.value})
 
     async def _find_changes(
         self, owner: NodeId, name: HierarchyId, manifest: Manifest, found: list[Difference]
