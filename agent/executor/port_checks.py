@@ -1,12 +1,39 @@
-"""Tests whether the TCP port of a service is open. The functions block, and start their own event loop."""
+"""Tests whether the TCP port of a service is open. The synchronous functions start their own event loop."""
 
 from __future__ import annotations
 
 import asyncio
+import errno
 import socket
 from collections.abc import Iterator, Mapping
+from enum import Enum, auto
 
-from recovery_kits.linux.syn_probe import RawSocketError, probe_port
+from recovery_kits.linux.syn_probe import PortRejectedError, RawSocketError, probe_port
+
+
+class PortState(Enum):
+    """The result of one probe of a port."""
+
+    OPEN = auto()
+    CLOSED = auto()
+    FILTERED = auto()
+    UNKNOWN = auto()  # This host could not send the probe.
+
+
+async def find_port_state(host: str, port: int, timeout_s: float) -> PortState:
+    """Send one SYN to a port of the IP address `host`, and return what its answer shows."""
+    try:
+        await _send_syn(host, port, timeout_s)
+    except (PortRejectedError, TimeoutError):
+        return PortState.FILTERED
+    except ConnectionRefusedError:
+        return PortState.CLOSED
+    except OSError as error:
+        # ICMP's "administratively prohibited" arrives as the first in IPv4, and as the second in IPv6.
+        is_prohibited = error.errno in {errno.EHOSTUNREACH, errno.EACCES}
+        is_filtered = is_prohibited and not isinstance(error, RawSocketError)
+        return PortState.FILTERED if is_filtered else PortState.UNKNOWN
+    return PortState.OPEN
 
 
 def require_open_port(host: str, port: int, timeout_s: float) -> None:
@@ -33,9 +60,9 @@ def describe_standby_ports(
     for node in sorted(addresses.keys() - {owner}):
         try:
             require_open_port(addresses[node], port, timeout_s)
-        except ConnectionRefusedError:  # The port is free, and not filtered.
-            continue
         except OSError as error:
+            if isinstance(error, ConnectionRefusedError) and not isinstance(error, PortRejectedError):
+                continue  # The port is free, and not filtered.
             yield (
                 f"{node} does not answer on port {port} of {addresses[node]} ({error.strerror or error}), "
                 f"although {owner} does. Check that its firewall and its security groups admit the clients."

@@ -66,6 +66,7 @@ from agent.executor.usage import UsageMeter
 from agent.fencing.factory import ec2_checks
 from agent.notify.notifier import Notifier
 from agent.runtime import downtime
+from agent.runtime.blocked_ports import BlockedPorts
 from agent.runtime.boot import report_end_of_boot
 from agent.runtime.client_paths.monitor import ClientPathMonitor
 from agent.runtime.context import ServiceContext
@@ -274,6 +275,9 @@ class Agent:
         self.footprints = Footprints(
             self.context, core=lambda: self.node.context, kits=lambda: self.kits, runtime_dir=runtime_dir
         )
+        self._make_probes()
+
+    def _make_probes(self) -> None:
         self.client_paths = ClientPathMonitor(
             self.context,
             self.node,
@@ -281,6 +285,9 @@ class Agent:
             feed=self.feed,
             redact=self.redact,
             service=self.readiness.service,
+        )
+        self._blocked_ports = BlockedPorts(
+            self.context, self.comm, self.client_paths, self._platform.probe_port
         )
 
     def _make_context(self) -> ServiceContext:
@@ -369,6 +376,7 @@ class Agent:
             probes=lambda: build_probes(self.config, self._kits.kits),
             check_addresses=lambda tags, owner: address_findings(self.config, self._kits.kits, tags, owner),
             fence_checks=lambda: ec2_checks(self.config.fencing_levels, self.me, self._kits.aws.ec2),
+            check_ports=lambda owner, name: self._blocked_ports.check(owner, name),  # noqa: PLW0108 (created later)
             aws=lambda: self.config.aws,
             host_checks=[self.store_check.check, self.operations.check_unread],
             has_new_defaults=lambda name: name in self.config.with_new_defaults,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -10,6 +10,7 @@ from typing import Any
 from agent.arbiters.contract import Arbiter
 from agent.arbiters.factory import open_arbiter
 from agent.config.model import SelfFence
+from agent.executor.port_checks import PortState, find_port_state
 from agent.fencing.guardian_supervisor import GuardianSupervisor
 from agent.fencing.self_fence import fence_self
 from agent.fencing.watchdog import Watchdog
@@ -29,6 +30,7 @@ class Platform:
     fence_self: Callable[[str, SelfFence], Coroutine[Any, Any, None]] = fence_self
     boot_id: Callable[[], str] = boot_id
     machine_id: Callable[[], str] = machine_id
+    probe_port: Callable[[str, int, float], Awaitable[PortState]] = find_port_state
 
 
 REAL_PLATFORM = Platform()

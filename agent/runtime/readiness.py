@@ -134,7 +134,10 @@ class Readiness:
         host_checks: Sequence[Callable[[], Awaitable[list[Shortfall]]]] = (),  # apply to all hierarchies
         has_new_defaults: Callable[[HierarchyId], bool] = lambda _name: False,
         has_0_7_defaults: Callable[[HierarchyId], bool] = lambda _name: False,
+        # Given a hierarchy's owner and its name, returns the problems with the service's ports.
+        check_ports: Callable[[NodeId, HierarchyId], Awaitable[list[tuple[str, Finding]]]] | None = None,
     ) -> None:
+        self._check_ports = check_ports
         self._has_new_defaults = has_new_defaults
         self._has_0_7_defaults = has_0_7_defaults
         self._node, self._kits, self._files, self._probes = node, kits, files, probes
@@ -352,6 +355,7 @@ class Readiness:
             # These say more about a missing item than its fingerprint does.
             missing = {(about, finding.path) for about, finding in essential if finding.path}
             found = [*(pair for pair in found if (pair[0], pair[1].path) not in missing), *essential]
+            found += await self._check_ports(owner, spec.name) if self._check_ports else ()
         if owner is not None:
             found += self._check_addresses(tags, owner)
         full_disks = list[Shortfall]()

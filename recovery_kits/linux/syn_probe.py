@@ -34,6 +34,10 @@ class RawSocketError(OSError):
     """This process cannot open a raw socket, usually because it lacks CAP_NET_RAW."""
 
 
+class PortRejectedError(ConnectionRefusedError):
+    """A firewall has answered with ICMP's "port unreachable". A TCP port that is merely closed is reset."""
+
+
 async def probe_port(host: str, port: int) -> None:
     """Return once the IP address `host` has answered a SYN to `port`. The caller must limit the wait.
 
@@ -53,7 +57,10 @@ async def probe_port(host: str, port: int) -> None:
             build_segment((ip_address(source).packed, source_port), (address.packed, port), SYN, sequence)
         )
         while True:
-            packet = await asyncio.get_running_loop().sock_recv(raw, _MAX_HEADER_BYTES)
+            try:
+                packet = await asyncio.get_running_loop().sock_recv(raw, _MAX_HEADER_BYTES)
+            except ConnectionRefusedError as error:
+                raise PortRejectedError(*error.args) from None
             segment = packet[4 * (packet[0] & 0x0F) :] if address.version == 4 else packet
             if len(segment) < TCP_HEADER.size:
                 continue

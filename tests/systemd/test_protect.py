@@ -85,6 +85,8 @@ def test_takeover_test_fails_behind_firewall_and_passes_after_repair(cluster: Cl
     rule = "add chain inet wall in { type filter hook input priority 0; }; add rule inet wall in"
     standby.run("nft", f"add table inet wall; {rule} iifname != lo tcp dport 8000 drop")
     try:
+        assert "[port-blocked]" in standby.run("sh", "-c", "kage ready || true")
+        active.run("kage", "ready", "app", "--accept", "/dev/tcp/8000")
         output = protect(cluster, f"{PROTECT_APP} --test", code=1)
     finally:
         standby.run("nft", "delete table inet wall")

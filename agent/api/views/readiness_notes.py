@@ -66,6 +66,8 @@ async def _probe_ports(views: Sequence[ReadyView], status: StatusReport, budget_
 
 async def find_port_notes(status: StatusReport, view: ReadyView, standby: StandbyView) -> list[str]:
     """Return a note for each port of the service that is filtered or in use at the standby's own address."""
+    if any(found.check == CheckId.PORT_BLOCKED for found in standby.shortfalls):
+        return []
     hierarchy = find_hierarchy(status, view.hierarchy)
     addresses = dict[str, str]()
     for node in status.nodes:

@@ -41,6 +41,7 @@ from agent.runtime import (
     stop_obstacles,
     timer_stamps,
 )
+from agent.runtime.blocked_ports import PortRequest
 from agent.runtime.client_paths.verified import PathKey
 from agent.runtime.comparison import needs
 from agent.runtime.comparison.history import History, Sides
@@ -157,6 +158,8 @@ FORMATS: dict[str, Any] = {
     "check-failures response": list[str],
     "probe-clients request": str,
     "diagnoses request": CauseList,
+    "probe-ports request": PortRequest,
+    "probe-ports response": list[int],
     "free-space request": list[SpaceRecord],
     "free-space response": list[SpaceRecord],
     "low-space.json": list[SpaceRecord],

@@ -23,6 +23,7 @@ from agent.arbiters.conditional import ConditionalArbiter
 from agent.arbiters.factory import call_timeout_s, max_call_timeout_s
 from agent.cli.main import main as kage_main
 from agent.core.ids import Instant, NodeId
+from agent.executor.port_checks import PortState
 from agent.runtime.agent import Agent
 from agent.runtime.platform import Platform
 from agent.storage.notice_log import LoggedNotice
@@ -367,6 +368,7 @@ class Host:
             fence_self=fence_self,
             boot_id=lambda: f"{self.name}-boot-{self._boots}",
             machine_id=lambda: f"i-{self.name}",
+            probe_port=lambda *_: asyncio.sleep(0, PortState.UNKNOWN),
         )
 
 
