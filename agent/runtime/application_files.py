@@ -16,6 +16,8 @@ from agent.runtime.comparison.scope import Scope
 from agent.runtime.comparison.upgrades import Upgrades
 from agent.runtime.essentials.owner import HostEssentials
 from agent.runtime.essentials.standby import EssentialsCheck
+from agent.runtime.essentials.used_owner import UsedPathsServer
+from agent.runtime.essentials.used_standby import UsedPathsCheck
 from agent.runtime.fingerprint import HostFacts
 from recovery_kits.contract import ProvidesStorage, Run, Same
 
@@ -67,8 +69,12 @@ class ApplicationFiles:
             uses=uses,
             storage_roots=self.storage_roots,
         )
+        UsedPathsServer(self.host, run=run, rpc=rpc, packages=self.packages, state_dir=state_dir)
+        used = UsedPathsCheck(
+            node.state.me, self.host.disk, rpc=rpc, packages=self.packages, state_dir=state_dir
+        )
         self.essentials = EssentialsCheck(
-            node, self.needs, self.host, run=run, rpc=rpc, packages=self.packages, uses=uses
+            node, self.needs, self.host, run=run, rpc=rpc, packages=self.packages, uses=uses, used=used
         )
 
     def scope(self, name: str) -> Scope:

@@ -64,6 +64,7 @@ class StoreKind(Enum):
     # The guided commands
     HOST_RECORD = Place.STATE, "hosts/*.json", Rule.REFUSE, "The state of the host before `kage protect`"
     PROTECT_JOURNAL = Place.STATE, "protect/*.journal", Rule.REFUSE, "The journal of `kage protect`"
+    OBSERVATION = Place.STATE, "observed/*.json", Rule.IGNORE, "The files that an application was seen to use"
     MOVED_DATABASE = Place.STATE, "protect/*.json", Rule.REFUSE, "The origin of a moved database"
     HANDOVER = Place.STATE, "unprotect/*.json", Rule.REFUSE, "The journal of `kage unprotect`"
     GUIDED_RUN = Place.STATE, "guided-*/kage.json", Rule.IGNORE, "A command that the console has started"

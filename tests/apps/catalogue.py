@@ -380,6 +380,30 @@ ln -s releases/1 /opt/shop/current""",
     read=f"{CURL} http://$HOST:8000/",
 )
 
+_ORDERS = f"{CURL} http://$HOST:8080/orders/"
+# The application is an archive in /var/lib, which belongs to no package and is not part of the data.
+TOMCAT = Application(
+    packages=("tomcat10", "curl"),
+    files={
+        "/tmp/orders/index.jsp": """<%@ page import="java.nio.file.*" session="false" %><%
+Path file = Path.of("/var/lib/orders/values");
+String value = request.getQueryString();
+if (value != null) Files.writeString(file, value + "\\n", StandardOpenOption.APPEND);
+out.print(Files.readString(file));
+%>""",
+        "/etc/systemd/system/tomcat10.service.d/orders.conf": "[Service]\nReadWritePaths=/var/lib/orders",
+    },
+    setup="""install -d -o tomcat /var/lib/orders; install -o tomcat /dev/null /var/lib/orders/values
+test -e /mnt/disk/orders.war || /usr/bin/python3 -m zipfile -c /mnt/disk/orders.war /tmp/orders/index.jsp
+install -m 644 -o tomcat /mnt/disk/orders.war /var/lib/tomcat10/webapps""",
+    units=("tomcat10",),
+    data=("/var/lib/orders",),
+    port=8080,
+    check="http://:{port}/orders/",
+    write=f"{_ORDERS}?$VALUE --output /dev/null",
+    read=_ORDERS,
+)
+
 APPLICATIONS = {
     "redis": REDIS,
     "nginx": NGINX,
@@ -397,4 +421,5 @@ APPLICATIONS = {
     "dokuwiki": DOKUWIKI,
     "radicale": RADICALE,
     "shop": SHOP,
+    "tomcat": TOMCAT,
 }

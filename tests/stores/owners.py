@@ -22,6 +22,7 @@ from agent.reconfig.active import read_saved_config, save_config
 from agent.reconfig.history import Versions, read_pending_restart
 from agent.runtime.client_paths.verified import VerifiedPaths
 from agent.runtime.comparison import history
+from agent.runtime.essentials.observations import load_observation
 from agent.runtime.footprints import Footprints
 from agent.runtime.operations.records import OperationRecords
 from agent.runtime.readiness_records import ReadinessRecords
@@ -246,6 +247,9 @@ READERS = {
     StoreKind.PROTECT_JOURNAL: Reader(
         encode_sample("protect journal"),
         lambda home, _: migration.load_journal(Mock(options=Mock(state_dir=home)), NAME),
+    ),
+    StoreKind.OBSERVATION: Reader(
+        b'{"read": ["/etc/shells"]}', lambda home, _: load_observation(home, NAME).read
     ),
     StoreKind.MOVED_DATABASE: Reader(encode_sample("moved database"), lambda _, path: move.load_record(path)),
     StoreKind.HANDOVER: Reader(encode_sample("handover"), lambda home, _: load_handover(home, NAME)),

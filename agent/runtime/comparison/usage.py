@@ -25,6 +25,7 @@ from agent.runtime.comparison.scope import TREE, Scope, always_differs, is_distr
 from agent.runtime.fingerprint import is_credential
 from agent.system import procfs
 from agent.system.text import is_nameable
+from recovery_kits.filesystem.mounts import read_mounts
 
 MAX_OBSERVED_FILES = 10_000
 MAX_FILES_PER_DIRECTORY = 5  # If an application has read more in a directory of /etc, one entry selects it.
@@ -34,6 +35,7 @@ _MAX_DESCRIPTORS = 32  # A process opens its logs first.
 _FILESYSTEMS = ("/", "/etc", "/usr", "/usr/local", "/opt", "/srv", "/home", "/var", "/var/lib", "/var/www")
 _EVENT = struct.Struct("IBBHQii")  # struct fanotify_event_metadata, which ends with a descriptor and a PID
 _FAN_CLOEXEC, _FAN_NONBLOCK, _FAN_CLOSE_NOWRITE, _FAN_OPEN_EXEC = 0x1, 0x2, 0x10, 0x1000
+_FAN_CLOSE_WRITE = 0x8
 _FAN_MARK_ADD, _FAN_MARK_FILESYSTEM, _AT_FDCWD = 0x1, 0x100, -100
 # The directory of one application's code. Other places hold its state, or libraries of the host.
 _CODE = re.compile(
@@ -55,18 +57,24 @@ class Usage(NamedTuple):
 
 
 class Observer:
-    """Collects the files that the processes of systemd units read, with fanotify."""
+    """Collects the files that the processes of systemd units read or write, with fanotify."""
 
     def __init__(self) -> None:
         self._files, self._started_at = set[str](), time.time()
+        self._written = set[str]()
+        self.units = set[str]()  # All units that have been observed.
         self.gap = ""  # The reason why files may be missing.
 
     @contextmanager
-    def watch(self, units: Collection[str]) -> Iterator[None]:
-        """Observe `units` for the duration of the block. A host that does not allow this causes no error."""
+    def watch(self, units: Collection[str], moving: Collection[str] = ()) -> Iterator[None]:
+        """Observe `units` for the duration of the block. A host that does not allow this causes no error.
+
+        `moving` are the mount points of replicated data, whose filesystems need not be observed.
+        """
+        self.units.update(units)
         with ExitStack() as stack:
             try:
-                group = _subscribe(stack)
+                group = _subscribe(stack, moving)
             except OSError as error:
                 self.gap = f"fanotify is unavailable ({error.strerror})"
             else:
@@ -88,6 +96,17 @@ class Observer:
                     found[path] = not is_installed or status.st_mtime >= self._started_at
         return found
 
+    def written_files(self) -> set[Path]:
+        """Return the files that the units have opened for writing, or that have changed. This blocks."""
+        found = set[Path]()
+        for path in map(Path, self._files | self._written):
+            with suppress(OSError):  # The file was temporary.
+                if path.is_file() and (
+                    str(path) in self._written or path.stat().st_mtime >= self._started_at
+                ):
+                    found.add(path)
+        return found
+
     def _read(self, group: int, units: set[str], stop: threading.Event) -> None:
         deadline = float("inf")
         while time.monotonic() < deadline:
@@ -103,9 +122,9 @@ class Observer:
                 continue
 
     def _record(self, data: bytes, units: set[str]) -> None:
-        events = [event[-2:] for event in _EVENT.iter_unpack(data)]
-        members = {pid for pid in {pid for _, pid in events} if _is_member(pid, units)}
-        for descriptor, pid in events:
+        events = [event[-3:] for event in _EVENT.iter_unpack(data)]
+        members = {pid for pid in {pid for _, _, pid in events} if _is_member(pid, units)}
+        for mask, descriptor, pid in events:
             if descriptor < 0 or len(self._files) >= MAX_OBSERVED_FILES:
                 self.gap = "too many files were opened"
             elif pid in members:
@@ -113,13 +132,16 @@ class Observer:
                     path = Path(procfs.read_link("self", f"fd/{descriptor}"))
                     # A process with another root directory may know another file under the same name.
                     if os.path.samestat(os.fstat(descriptor), path.stat()):
-                        self._files.add(str(path))
+                        if mask & ~_FAN_CLOSE_WRITE:
+                            self._files.add(str(path))
+                        if mask & _FAN_CLOSE_WRITE and len(self._written) < MAX_OBSERVED_FILES:
+                            self._written.add(str(path))
             if descriptor >= 0:
                 os.close(descriptor)
 
 
-def _subscribe(stack: ExitStack) -> int:
-    """Return a fanotify group that reports each file that is executed or was read. May raise OSError."""
+def _subscribe(stack: ExitStack, moving: Collection[str]) -> int:
+    """Return a fanotify group that reports each file that is executed or was open. May raise OSError."""
     import ctypes  # noqa: PLC0415 (the agent imports this module, but never observes)
 
     libc = ctypes.CDLL(None, use_errno=True)
@@ -133,10 +155,24 @@ def _subscribe(stack: ExitStack) -> int:
     group = checked(libc.fanotify_init(_FAN_CLOEXEC | _FAN_NONBLOCK, flags))
     stack.callback(os.close, group)
     # A mark on a mount would miss the units that have a mount namespace of their own.
-    mark, mask = _FAN_MARK_ADD | _FAN_MARK_FILESYSTEM, ctypes.c_uint64(_FAN_CLOSE_NOWRITE | _FAN_OPEN_EXEC)
+    mark = _FAN_MARK_ADD | _FAN_MARK_FILESYSTEM
+    mask = ctypes.c_uint64(_FAN_CLOSE_NOWRITE | _FAN_CLOSE_WRITE | _FAN_OPEN_EXEC)
     for path in filter(os.path.isdir, _FILESYSTEMS):
         checked(libc.fanotify_mark(group, mark, mask, _AT_FDCWD, os.fsencode(path)))
+    for path in ("/run", *_list_local_disks(moving)):
+        libc.fanotify_mark(group, mark, mask, _AT_FDCWD, os.fsencode(path))  # Not every filesystem allows it.
     return group
+
+
+def _list_local_disks(moving: Collection[str]) -> list[str]:
+    """Return the mount points of the block devices that stay on this host. May raise OSError."""
+    mounts = read_mounts()
+    replicated = {mount.device_number for mount in mounts if mount.mount_point in moving}
+    return [
+        mount.mount_point
+        for mount in mounts
+        if mount.source.startswith("/dev/") and mount.device_number not in replicated
+    ]
 
 
 def _is_member(pid: int, units: set[str]) -> bool:

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import msgspec
 
+from agent.core.phrases import Phrase, message
 from agent.runtime.essentials.units import Listener
 from agent.system import procfs
 from recovery_kits.linux.sockets import PortHolder, tcp_listeners
@@ -100,6 +101,16 @@ class Permissions:
         with suppress(OSError):
             return bool(os.getxattr(path, "system.posix_acl_access"))
         return False
+
+
+def name_fault(fault: Fault, user: str) -> Phrase:
+    """Return the predicate of a sentence about a file that `user` cannot use."""
+    return {
+        Fault.MISSING: message("needed-missing"),
+        Fault.EMPTY: message("needed-empty"),
+        Fault.NOT_EXECUTABLE: message("needed-not-executable"),
+        Fault.UNREADABLE: message("needed-unreadable", item=user),
+    }[fault]
 
 
 def has_other_version(library: str) -> bool:

@@ -23,6 +23,7 @@ from agent.runtime.comparison.needs import NeedsCollector
 from agent.runtime.comparison.packages import PackageDatabase
 from agent.runtime.comparison.scope import TREE, is_distributed, selects
 from agent.runtime.comparison.usage import is_required
+from agent.runtime.essentials import holdings
 from agent.runtime.essentials.accounts import Account, Accounts
 from agent.runtime.essentials.code import CodeDigests, CodeTree, find_releases, find_served_directories
 from agent.runtime.essentials.faults import FileUse, Permissions
@@ -109,6 +110,7 @@ class HostEssentials:
         self._uses = uses
         self._storage_roots = storage_roots
         self._units = dict[str, tuple[object, float, list[UnitNeeds]]]()  # with their basis and expiry
+        self._holdings = dict[str, dict[str, holdings.Holdings]]()  # These expire with the units' needs.
         self._digests = CodeDigests()
         self.accounts = Accounts()
         self.disk = DiskRunner(DISK_TIMEOUT_S)
@@ -119,6 +121,12 @@ class HostEssentials:
     def has_essentials(self, name: HierarchyId) -> bool:
         """Return whether a hierarchy has anything to which the check applies."""
         return bool(self._managed_units(name) or self._storage_roots(name) or self._uses(name))
+
+    async def find_holdings(self, name: HierarchyId) -> dict[str, holdings.Holdings]:
+        """Return, on the owner, what each unit of a hierarchy keeps. May raise one of `QUERY_ERRORS`."""
+        if name not in self._holdings:  # Otherwise, the standby's preceding request has renewed them.
+            await self._describe_units(name, is_fresh=True)
+        return self._holdings.get(name, {})
 
     async def code_entries(self, name: HierarchyId) -> list[Path]:
         """Return, on the owner, `DIRECTORY/**` for each directory of the code. May raise OSError."""
@@ -200,17 +208,21 @@ class HostEssentials:
             for unit in sorted({*status.members, *status.activates} - statuses.keys()):
                 statuses[unit] = tag, await query_unit(self._run, unit)
         units = []
+        held = dict[str, holdings.Holdings]()
         for unit, (tag, status) in statuses.items():
-            properties = await read_properties(self._run, unit, ("Id", *PROPERTIES))
+            properties = await read_properties(self._run, unit, ("Id", *PROPERTIES, *holdings.PROPERTIES))
             pids = await self.disk.run(status.pids)
             units.append(
                 await self.disk.run(partial(describe_unit, tag, status.name, properties, pids, scope=scope))
             )
+            held[status.name] = await self.disk.run(partial(holdings.find_holdings, properties, pids))
         # A unit that has just started may not have opened everything yet.
         age_s = min([MAX_AGE_S, *(statuses[unit][1].active_for_s for _, unit in managed)])
         machines = self._node.context.machines
         self._units = {other: entry for other, entry in self._units.items() if other in machines}
         self._units[name] = basis, time.monotonic() + age_s, units
+        self._holdings = {other: entry for other, entry in self._holdings.items() if other in machines}
+        self._holdings[name] = held
         return units, False
 
     async def _handle_confirm_request(self, suspects: Suspects) -> Confirmation:

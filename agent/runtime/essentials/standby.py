@@ -22,7 +22,7 @@ from agent.comm.rpc import PeerRpc, PeerUnavailableError
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.node import Node
 from agent.core.phrases import Phrase, message
-from agent.core.protocol_version import ESSENTIALS_VERSION
+from agent.core.protocol_version import DEFAULTS_0_7_VERSION, ESSENTIALS_VERSION
 from agent.executor.check_runner import own_finding
 from agent.runtime.comparison.discovery import PACKAGED_CODE, packages_of
 from agent.runtime.comparison.links import find_named_paths
@@ -36,7 +36,14 @@ from agent.runtime.essentials.credentials import (
     GENERATED_CREDENTIALS,
     find_named_credentials,
 )
-from agent.runtime.essentials.faults import Fault, FileUse, Permissions, find_occupants, has_other_version
+from agent.runtime.essentials.faults import (
+    Fault,
+    FileUse,
+    Permissions,
+    find_occupants,
+    has_other_version,
+    name_fault,
+)
 from agent.runtime.essentials.owner import (
     CONFIRM,
     GET_CODE,
@@ -48,6 +55,7 @@ from agent.runtime.essentials.owner import (
     Suspects,
 )
 from agent.runtime.essentials.units import UnitNeeds
+from agent.runtime.essentials.used_standby import Subject, UsedPathsCheck
 from agent.system.readiness_checks import CheckId
 from agent.system.text import is_nameable, shell_word
 from recovery_kits.contract import Finding, Run
@@ -86,6 +94,7 @@ class EssentialsCheck:
         rpc: PeerRpc,
         packages: PackageDatabase,
         uses: Callable[[HierarchyId], Sequence[Path]],
+        used: UsedPathsCheck | None = None,
     ) -> None:
         self._node = node
         self._needs = needs
@@ -94,6 +103,7 @@ class EssentialsCheck:
         self._rpc = rpc
         self._packages = packages
         self._uses = uses
+        self._used = used
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_CHECKS)
         # The differing files of each directory, with both total digests and whether the owner has each file.
         self._differing = dict[str, tuple[tuple[str, str], dict[str, bool]]]()
@@ -111,7 +121,10 @@ class EssentialsCheck:
                     essentials = await self._fetch(owner, name, is_fresh=True)
                     found = await self._check_units(owner, name, essentials, needs)
                 found += await self._check_accounts(owner, essentials, needs)
-                return found + await self._check_code(owner, name, essentials, needs)
+                found += await self._check_code(owner, name, essentials, needs)
+                if peer.vocabulary >= DEFAULTS_0_7_VERSION:
+                    found += await self._check_used(owner, name, essentials, needs, found=found)
+                return found
         except (PeerUnavailableError, *QUERY_ERRORS) as error:
             return [("", doubt(f"cannot check what the application needs on {owner}: {error}"))]
 
@@ -235,9 +248,7 @@ class EssentialsCheck:
                 if is_unpackaged and await self._host.disk.run(partial(has_other_version, use.path)):
                     continue
             remedy = self._suggest(use.path, fault, owner, ours=ours, theirs=theirs)
-            finding = _finding(
-                CheckId.NEEDED_FILE, self._describe(use.path, _name_fault(fault, user)), remedy
-            )
+            finding = _finding(CheckId.NEEDED_FILE, self._describe(use.path, name_fault(fault, user)), remedy)
             found.append((about, replace(finding, path=use.path)))
         return found
 
@@ -255,6 +266,30 @@ class EssentialsCheck:
     @staticmethod
     def _describe(item: str, fault: Phrase) -> Phrase:
         return message("shortfall-essential", item=item, fault=fault)
+
+    async def _check_used(
+        self, owner: NodeId, name: HierarchyId, essentials: Essentials, needs: OwnerNeeds, *, found: _Found
+    ) -> _Found:
+        """Return the findings about what the units were seen to use, except for the paths in `found`."""
+        if self._used is None or not essentials.units:
+            return []
+        trees = [tree for tree, _ in essentials.code]
+        reported = {spelling for _, finding in found for spelling in spellings(finding.path)}
+        reported.update(path for unit in essentials.units for path in unit.directories)
+        for tree in trees:
+            reported.update(self._differing[tree.root][1] if tree.root in self._differing else ())
+        subject = Subject(
+            name=name,
+            owner=owner,
+            units=essentials.units,
+            scope=self._needs.scope(name),
+            compared=_compared_files(needs),
+            reported=reported,
+            entries=[*self._uses(name), *self._needs.trees(name)],
+            code=trees,
+            superseded=needs.superseded,
+        )
+        return [(USES, finding) for finding in await self._used.check(subject)]
 
     async def _check_accounts(self, owner: NodeId, essentials: Essentials, needs: OwnerNeeds) -> _Found:
         if not essentials.accounts:
@@ -378,15 +413,6 @@ def _find_suspects(
     return sorted(suspects.values(), key=lambda suspect: suspect.use.path.endswith("/__init__.py"))[
         :MAX_SUSPECTS
     ]
-
-
-def _name_fault(fault: Fault, user: str) -> Phrase:
-    return {
-        Fault.MISSING: message("needed-missing"),
-        Fault.EMPTY: message("needed-empty"),
-        Fault.NOT_EXECUTABLE: message("needed-not-executable"),
-        Fault.UNREADABLE: message("needed-unreadable", item=user),
-    }[fault]
 
 
 def _finding(check: CheckId, problem: Phrase, remedy: str) -> Finding:

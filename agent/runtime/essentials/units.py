@@ -8,6 +8,7 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
@@ -33,6 +34,7 @@ _CREATED = {
     "StateDirectory": "/var/lib",
     "CacheDirectory": "/var/cache",
     "ConfigurationDirectory": "/etc",
+    "RuntimeDirectory": "/run",
 }
 PROPERTIES = (
     *(
@@ -50,7 +52,7 @@ PROPERTIES = (
 )
 FIRST_EPHEMERAL_PORT = 32_768  # A process may get such a port by chance, and another one at its next start.
 _MAX_SCRIPT_BYTES = 64 * 1024
-_DYNAMIC_IDS = range(61_184, 65_520)
+DYNAMIC_IDS = range(61_184, 65_520)
 _TEMPORARY = re.compile(r"/(run|tmp|dev|proc|sys|var/(run|tmp|lock))(/.*)?")
 # A process starts without these: the host's own settings load them, or it unpacks them itself.
 _OPTIONAL_LIBRARY = re.compile(r".*/(libnss_|pam_)[^/]*|/var/.*|.*/(\.?cache|te?mp)/.*")
@@ -84,6 +86,37 @@ class UnitNeeds(msgspec.Struct, frozen=True, kw_only=True):
     images: list[str] = []  # The images of `podman run` that no registry can supply.
 
 
+class StartEffects(NamedTuple):
+    """The directories that systemd creates for a unit, and the text of the unit's commands and scripts."""
+
+    created: tuple[str, ...]  # Each ends with a slash.
+    scripts: str
+
+    @classmethod
+    def of_unit(cls, properties: Properties) -> StartEffects:
+        """Return the effects of a unit's start. This blocks."""
+        commands = parse_commands(properties, *_STARTS)
+        programs = _program_paths(command for command in commands if not command.ignores_errors)
+        created = tuple(
+            f"{top}/{private}{name}/"
+            for key, top in _CREATED.items()
+            for name in split_list(properties[key])
+            for private in ("", "private/")
+        )
+        lines = [f"{command.program} {command.arguments}" for command in commands]
+        return cls(created, "\n".join([*lines, *map(_read_script, programs)]))
+
+    def creates(self, directory: str) -> bool:
+        """Return whether systemd creates a directory, or a command that creates any names it."""
+        return f"{directory}/".startswith(self.created) or _may_create(self.scripts, directory)
+
+    def may_create(self, directory: str) -> bool:
+        """Return whether the start creates a directory, or one whose name is in a variable."""
+        is_parent = any(path.startswith(f"{directory}/") for path in self.created)
+        has_variable = any("$" in command for command in _CREATES_DIRECTORY.findall(self.scripts))
+        return is_parent or has_variable or self.creates(directory)
+
+
 def describe_unit(
     tag: str, unit: str, properties: Properties, pids: Sequence[int], *, scope: Scope
 ) -> UnitNeeds:
@@ -91,7 +124,7 @@ def describe_unit(
     commands = parse_commands(properties, *_STARTS)
     is_on_host = not has_own_root(properties)
     listeners = _find_listeners(pids[:MAX_PROCESSES])
-    pids = [pid for pid in pids[:MAX_PROCESSES] if _shares_root(pid)]
+    pids = [pid for pid in pids[:MAX_PROCESSES] if shares_root(pid)]
     uids = {uid for pid in pids for uid in _read_uid(pid)}
 
     started = min((at for pid in pids for at in _read_start_time(pid)), default=0.0)
@@ -102,22 +135,10 @@ def describe_unit(
     programs = _program_paths(command for command in commands if not command.ignores_errors)
     main_programs = _program_paths(parse_commands(properties, "ExecStart"))
     declared = [properties["WorkingDirectory"], *split_list(properties["ReadWritePaths"])]
-    created = tuple(
-        f"{top}/{private}{name}/"
-        for key, top in _CREATED.items()
-        for name in split_list(properties[key])
-        for private in ("", "private/")
-    )
-    scripts = "\n".join(
-        [*(f"{command.program} {command.arguments}" for command in commands), *map(_read_script, programs)]
-    )
+    start = StartEffects.of_unit(properties)
 
     def uncreated(paths: Collection[str]) -> list[str]:
-        return [
-            path
-            for path in on_host(paths)
-            if not (f"{path}/".startswith(created) or _may_create(scripts, path))
-        ]
+        return [path for path in on_host(paths) if not start.creates(path)]
 
     return UnitNeeds(
         tag=tag,
@@ -132,10 +153,10 @@ def describe_unit(
         other_log_directories=uncreated(_list_log_directories()),
         environment_files=parse_environment_files(properties),
         start_user=properties["User"] or "root",
-        users=sorted(name for uid in uids.difference([0], _DYNAMIC_IDS) for name in _user_name(uid)),
+        users=sorted(name for uid in uids.difference([0], DYNAMIC_IDS) for name in _user_name(uid)),
         has_root_process=0 in uids,
         listeners=listeners,
-        images=_find_local_images(properties, scripts),
+        images=_find_local_images(properties, start.scripts),
     )
 
 
@@ -171,7 +192,7 @@ def _belongs_to_host(path: str, scope: Scope) -> bool:
         return False
 
 
-def _shares_root(pid: int) -> bool:
+def shares_root(pid: int) -> bool:
     """Return whether a process knows files by the host's names, unlike one in a container."""
     try:
         return Path(f"/proc/{pid}/root").samefile("/")

@@ -1,12 +1,20 @@
-"""Finds the entries that `kage protect` writes into a new hierarchy's keys `compare` and `uses`."""
+"""Finds the entries that `kage protect` writes into a new hierarchy's keys `compare` and `uses`.
+
+The other files that the application was seen to use go into the hierarchy's stored observation.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from agent.cli.guided.protect.application import Application
+from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.steps import StepError
 from agent.cli.ui.sentences import Sentence
 from agent.core.phrases import message
@@ -15,6 +23,7 @@ from agent.runtime.comparison.discovery import discover, discover_by_data
 from agent.runtime.comparison.packages import PackageDatabase
 from agent.runtime.comparison.scope import Scope, selects
 from agent.runtime.comparison.usage import Observer, classify, is_required
+from agent.runtime.essentials.observations import describe_files, extend_observation
 from agent.services.hosts.messages import HostError
 from agent.services.hosts.system import run_async
 from recovery_kits.systemd.unit import QUERY_ERRORS
@@ -63,6 +72,29 @@ def find_usage(
     required = {entry for entry in names if is_required(Path(entry))}
     entries = [entry for entry in names if not selects([*application.compare, *(required - {entry})], entry)]
     return sorted(entries), notes
+
+
+def store_observation(
+    cluster: Cluster, name: str, entries: Iterable[str], moving: Iterable[Path | str], *, is_first: bool
+) -> list[str]:
+    """Store the observed files that `entries` do not require, and return a note if that fails.
+
+    The first observation of an application replaces that of a deleted hierarchy with the same name.
+    """
+    observer = cluster.observer
+    scope = Scope(moving=list(map(Path, moving)))
+    required = set[str]()
+    with suppress(OSError):  # The readiness check reports a directory that cannot be listed.
+        required.update(scope.expand(filter(is_required, map(Path, entries))))
+    seen = describe_files(observer.files(), observer.written_files(), scope, required)
+    if not (seen.read or seen.written):
+        return []
+    seen = replace(seen, since=time.time() if is_first else 0.0, units=sorted(observer.units))
+    try:
+        extend_observation(cluster.options.state_dir, name, seen)
+    except OSError as error:
+        return [Sentence(message("note-unobserved", name=name, why=f"{error.filename}: {error.strerror}"))]
+    return []
 
 
 async def _own_programs(programs: Sequence[Path]) -> list[str]:

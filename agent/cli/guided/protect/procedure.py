@@ -245,6 +245,9 @@ class Procedure:
         moving = [*self._data, *map(str, advice.list_mount_points(cluster, name))]
         entries, notes = compared.find_usage(name, application, cluster.observer, moving)
         self._result_notes += notes
+        is_first = not any(cluster.resources("systemd", *ENGINES, of=name))
+        listed = [*application.compare, *entries]
+        self._result_notes += compared.store_observation(cluster, name, listed, moving, is_first=is_first)
         if self._storage or self._existing:  # Otherwise, `kage protect` can no longer add a mirror.
             self._result_notes += self._proposals.describe(entries, is_moved=True)
         if not entries:

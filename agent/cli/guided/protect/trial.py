@@ -63,7 +63,10 @@ def start_and_verify(cluster: Cluster, units: Sequence[Unit]) -> None:
 def observing(cluster: Cluster, units: Sequence[Unit]) -> AbstractContextManager[None]:
     """Return a context in which the files that the units read are recorded."""
     names = [name for unit in units for name in (unit.name, *unit.jobs)]
-    return cluster.observer.watch(names) if names else nullcontext()
+    moving = [
+        table["mount_point"] for _, _, table in cluster.resources("filesystem") if "mount_point" in table
+    ]
+    return cluster.observer.watch(names, moving) if names else nullcontext()
 
 
 def _start_and_verify(cluster: Cluster, units: Sequence[Unit]) -> None:

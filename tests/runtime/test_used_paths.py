@@ -1,0 +1,430 @@
+"""Tests that what an application was seen to use must exist on a standby, and that nothing else must.
+
+Both sides run in this process. Each RPC exchanges the standby's directory tree for the owner's.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from agent.cli.guided.protect import compared
+from agent.runtime.comparison import usage
+from agent.runtime.comparison.packages import Package
+from agent.runtime.comparison.scope import Scope
+from agent.runtime.essentials import holdings, observations, used_owner, used_standby
+from agent.runtime.essentials.code import CodeTree
+from agent.runtime.essentials.faults import Permissions
+from agent.runtime.essentials.observations import Observation, load_observation
+from agent.runtime.essentials.units import StartEffects, UnitNeeds
+from agent.runtime.readiness_findings import sort_findings
+from agent.services.hosts.system import run_async
+from agent.system.blocking import DiskRunner
+from recovery_kits.contract import Finding
+from tests.support.waiting import on_loop
+
+UNIT = "app.service"
+WAR = "var/lib/server/webapps/orders.war"
+
+
+class Host:
+    """The files and the packages of one node."""
+
+    def __init__(self, folder: Path) -> None:
+        self.tree = folder / "tree"
+        self.tree.mkdir(parents=True)
+        self.state_dir = folder
+        self.versions = dict[str, str]()
+        self.listed = dict[str, str]()
+        self.packages = AsyncMock(reinstall_command=lambda name: f"reinstall {name}")
+        self.packages.installed.side_effect = lambda: {
+            name: Package(version, name) for name, version in self.versions.items()
+        }
+        self.packages.owners.side_effect = self._find_owners
+        self.packages.all_owners.side_effect = self._find_owners
+
+    def write(self, names: str, content: str = "content") -> None:
+        for name in names.split():
+            (self.tree / name).parent.mkdir(parents=True, exist_ok=True)
+            (self.tree / name).write_text(content)
+
+    def _find_owners(self, paths):
+        return {path: self.listed[path] for path in paths if path in self.listed}
+
+
+class Pair:
+    """An owner and a standby, whose files appear in turn at `root`."""
+
+    def __init__(self, folder: Path) -> None:
+        self.root = folder / "root"
+        self.owner = Host(folder / "a")
+        self.standby = Host(folder / "b")
+        self.user = "app"
+        self.held = holdings.Holdings([], [], StartEffects((), ""), time.time() + 86_400)
+
+    @contextmanager
+    def on(self, host: Host) -> Iterator[None]:
+        others = [other for other in (self.owner, self.standby) if not other.tree.exists()]
+        for other in others:
+            self.root.rename(other.tree)
+        host.tree.rename(self.root)
+        try:
+            yield
+        finally:
+            self.root.rename(host.tree)
+            for other in others:
+                other.tree.rename(self.root)
+
+    def observe(self, read: str, written: str = "", entries=(), *, is_first: bool = True) -> None:
+        observer = Mock(units={UNIT})
+        observer.files.return_value = {self.root / name: False for name in read.split()}
+        observer.written_files.return_value = {self.root / name for name in written.split()}
+        cluster = Mock(observer=observer, options=Mock(state_dir=self.owner.state_dir))
+        with self.on(self.owner):
+            assert not compared.store_observation(
+                cluster, "app", entries, [self.root / "data"], is_first=is_first
+            )
+
+    async def check(self, **subject) -> list[Finding]:
+        handlers = {}
+        disk = DiskRunner(600)
+        used_owner.UsedPathsServer(
+            Mock(disk=disk, find_holdings=AsyncMock(return_value={UNIT: self.held})),
+            run=run_async,
+            rpc=Mock(register=lambda method, handler: handlers.update({method.topic: handler})),
+            packages=self.owner.packages,
+            state_dir=self.owner.state_dir,
+        )
+
+        async def call(_node, method, request):
+            with self.on(self.owner):
+                return await handlers[method.topic](request)
+
+        check = used_standby.UsedPathsCheck(
+            "b", disk, rpc=Mock(call=call), packages=self.standby.packages, state_dir=self.standby.state_dir
+        )
+        unit = UnitNeeds(tag="app", unit=UNIT, origins=["/app"], start_user=self.user)
+        defaults = {"name": "app", "owner": "a", "units": [unit], "scope": Scope()}
+        with self.on(self.standby):
+            return await check.check(used_standby.Subject(**defaults | subject))
+
+    async def list_checks(self, **subject) -> list[str]:
+        """Return the ID of each finding for a new hierarchy. That of a note is in parentheses."""
+        result = sort(await self.check(**subject), is_new=True)
+        return [*(found.check for found in result.problems), *(f"({note.check})" for note in result.notes)]
+
+
+def sort(findings: list[Finding], *, is_new: bool):
+    found = [("uses", finding) for finding in findings]
+    return sort_findings((), found, has_new_defaults=True, has_0_7_defaults=is_new, redact=str)
+
+
+@pytest.fixture
+def pair(tmp_path, monkeypatch):
+    """Return two hosts, and apply the rules for absolute paths below their common root."""
+    hosts = Pair(tmp_path)
+    root = str(hosts.root)
+    pattern = observations._SCRATCH
+    monkeypatch.setattr(
+        observations, "_SCRATCH", Mock(search=lambda path: pattern.search(path.removeprefix(root)))
+    )
+    for module in (observations, used_owner, used_standby):
+        monkeypatch.setattr(module, "is_distributed", lambda path: path.startswith(f"{root}/usr/"))
+    monkeypatch.setattr(used_owner, "find_owner_names", lambda _status: ("root", "root"))
+    return hosts
+
+
+@pytest.mark.parametrize("name", [WAR, "etc/shells", "mnt/keys/licence"])
+@on_loop
+async def test_file_that_was_read_is_a_problem_until_it_is_copied_accepted_or_removed(pair, name):
+    path = pair.root / name
+    pair.owner.write(name)
+    pair.observe(name)
+    (finding,) = await pair.check()
+    assert finding.problem == f"{path}, which the application needs, is missing on this standby"
+    assert await pair.list_checks() == ["used-file"]
+    assert await pair.list_checks(scope=Scope([path.parent])) == []
+    pair.standby.write(name)
+    assert await pair.list_checks() == []
+    for host in (pair.owner, pair.standby):
+        (host.tree / name).unlink()
+    assert await pair.list_checks() == []
+
+
+@on_loop
+async def test_missing_file_is_only_a_note_for_an_existing_hierarchy(pair):
+    pair.owner.write(WAR)
+    pair.observe(WAR)
+    result = sort(await pair.check(), is_new=False)
+    assert (result.problems, [note.check for note in result.notes]) == ([], ["used-file"])
+
+
+@pytest.mark.parametrize(
+    ("name", "on_standby", "expected"),
+    [
+        ("var/lib/app/counter", None, ["(unreplicated)"]),
+        ("var/lib/app/counter", "older", ["(unreplicated)"]),
+        ("var/lib/app/counter", "content", []),
+        (WAR, None, ["used-file"]),
+        (WAR, "older", ["used-file"]),
+        (WAR, "", ["used-file"]),
+    ],
+)
+@on_loop
+async def test_file_of_the_units_user_is_state_unless_it_is_an_archive(
+    pair, monkeypatch, name, on_standby, expected
+):
+    monkeypatch.setattr(used_owner, "find_owner_names", lambda _status: ("app", "app"))
+    pair.owner.write(name)
+    if on_standby is not None:
+        pair.standby.write(name, on_standby)
+    pair.observe(name)
+    assert await pair.list_checks() == expected
+
+
+@on_loop
+async def test_file_that_root_writes_is_state_until_it_is_replicated_or_compared(pair):
+    name = "var/lib/app/state.db"
+    pair.owner.write(name)
+    pair.standby.write(name, "older")
+    pair.observe("", written=name)
+    assert await pair.list_checks() == ["(unreplicated)"]
+    assert await pair.list_checks(scope=Scope(moving=[pair.root / "var/lib/app"])) == []
+    assert await pair.list_checks(compared={str(pair.root / name)}) == []
+
+
+@on_loop
+async def test_unpacked_files_stand_for_their_archive(pair):
+    unpacked = "var/lib/server/webapps/orders/WEB-INF/lib/driver.jar"
+    pair.owner.write(f"{WAR} {unpacked}")
+    pair.observe(unpacked)
+    assert [finding.path for finding in await pair.check()] == [str(pair.root / WAR)]
+    pair.standby.write(WAR)
+    assert await pair.check() == []
+
+
+@on_loop
+async def test_open_archive_is_needed_without_an_observation(pair):
+    pair.owner.write("var/lib/app/app.jar")
+    pair.held.archives.append(str(pair.root / "var/lib/app/app.jar"))
+    assert await pair.list_checks() == ["used-file"]
+
+
+@on_loop
+async def test_temporary_files_caches_logs_and_data_never_count(pair):
+    names = (
+        "tmp/a var/tmp/b var/cache/app/c var/log/app/d home/ann/.cache/e etc/ld.so.cache data/f "
+        "usr/lib/app/__pycache__/g.pyc var/lib/app/app.log var/lib/app/app.log.1 var/lib/app/app.pid"
+    )
+    pair.owner.write(names)
+    (pair.standby.tree / "var/lib/app").mkdir(parents=True)
+    (pair.standby.tree / "etc").mkdir()
+    pair.observe(names)
+    assert await pair.check() == []
+    pair.observe("", written=names)
+    assert await pair.check() == []
+
+
+@on_loop
+async def test_renewed_certificate_and_spare_copies_are_no_finding(pair):
+    for host, target in ((pair.owner, "cert-1.pem"), (pair.standby, "cert-2.pem")):
+        host.write(f"var/lib/acme/{target} etc/app.conf")
+        (host.tree / "var/lib/acme/cert.pem").symlink_to(target)
+    pair.owner.write("etc/app.conf.20270103 var/lib/acme/cert-0.pem etc/archive/key1.pem")
+    (pair.owner.tree / "etc/key.pem").symlink_to("archive/key1.pem")
+    pair.observe(
+        "var/lib/acme/cert-1.pem etc/archive/key1.pem etc/app.conf", entries=[f"{pair.root}/etc/key.pem"]
+    )
+    assert await pair.check() == []
+    (pair.standby.tree / "var/lib/acme/cert-2.pem").unlink()
+    assert [finding.path for finding in await pair.check()] == [f"{pair.root}/var/lib/acme/cert.pem"]
+
+
+@on_loop
+async def test_file_of_an_earlier_release_is_no_finding(pair):
+    names = "opt/app/releases/1/table opt/app/releases/2/table opt/tool-1/table"
+    pair.owner.write(names)
+    pair.observe(names)
+    tree = CodeTree(f"{pair.root}/opt/app", (f"{pair.root}/opt/app/releases/2",))
+    found = await pair.check(code=[tree], superseded=[f"{pair.root}/opt/tool-1/**"])
+    assert [finding.path for finding in found] == [f"{pair.root}/opt/app/releases/2/table"]
+
+
+@pytest.mark.parametrize(
+    ("versions", "is_listed", "remedy"),
+    [
+        pytest.param({"app": "1", "jre-17": "1"}, True, "reinstall jre-17", id="damaged package"),
+        pytest.param({"app": "1", "jre-17": "2"}, True, "reinstall jre-17", id="damaged other version"),
+        pytest.param({"app": "1", "other": "2"}, False, "install the package jre-17", id="no package"),
+        pytest.param({"app": "1", "jre-17": "2"}, False, "", id="other version"),
+        pytest.param({"app": "1", "jre-21": "1"}, False, "", id="version in the name"),
+        pytest.param({"app": "2"}, False, "", id="other version of the application"),
+    ],
+)
+@on_loop
+async def test_packaged_file_is_needed_unless_another_version_explains_it(pair, versions, is_listed, remedy):
+    path = f"{pair.root}/usr/lib/jre/table"
+    pair.owner.write("usr/lib/jre/table")
+    pair.owner.versions = {"app": "1", "jre-17": "1", "other": "1"}
+    pair.owner.listed = {path: "jre-17"}
+    pair.standby.versions = versions
+    pair.standby.listed = {"/app": "app"} | ({path: "jre-17"} if is_listed else {})
+    pair.observe("usr/lib/jre/table")
+    assert [remedy in finding.remedy for finding in await pair.check()] == [True] * bool(remedy)
+
+
+@on_loop
+async def test_generated_file_belongs_to_the_package_of_its_directory_only_in_usr(pair):
+    pair.owner.write(f"usr/lib/jre/classes {WAR}")
+    pair.owner.listed = {f"{pair.root}/usr/lib/jre": "server", str((pair.root / WAR).parent): "server"}
+    pair.owner.versions = {"server": "1"}
+    pair.standby.versions = {"server": "2"}
+    pair.observe(f"usr/lib/jre/classes {WAR}")
+    assert [finding.path for finding in await pair.check()] == [str(pair.root / WAR)]
+
+
+@on_loop
+async def test_empty_file_of_the_host_is_only_a_note(pair):
+    pair.owner.write("etc/environment")
+    pair.standby.write("etc/environment", "")
+    pair.observe("etc/environment")
+    assert await pair.list_checks() == ["(note)"]
+
+
+@on_loop
+async def test_observation_survives_a_takeover_and_is_extended_there(pair):
+    for host in (pair.owner, pair.standby):
+        host.write("etc/shells etc/later")
+    pair.observe("etc/shells")
+    assert await pair.check() == []
+    former = pair.owner
+    pair.owner = pair.standby
+    pair.standby = former
+    pair.observe("etc/later", is_first=False)
+    for name in ("shells", "later"):
+        (former.tree / "etc" / name).unlink()
+    assert await pair.list_checks() == ["used-file"] * 2
+
+
+@on_loop
+async def test_observation_of_a_deleted_hierarchy_is_not_applied(pair):
+    pair.owner.write("etc/old etc/new")
+    pair.observe("etc/old")
+    assert await pair.check(units=[UnitNeeds(tag="other", unit="other.service")]) == []
+    pair.observe("etc/new")
+    assert [finding.path for finding in await pair.check()] == [f"{pair.root}/etc/new"]
+    assert load_observation(pair.standby.state_dir, "app").read == [f"{pair.root}/etc/new"]
+
+
+@pytest.mark.parametrize(
+    ("situation", "is_problem"),
+    [
+        ("made by hand", True),
+        ("seen by protect", True),
+        ("creatable", False),
+        ("creatable but configured", True),
+        ("created by systemd", False),
+        ("created by a command", False),
+        ("created by a script's variable", False),
+        ("gone on the owner", False),
+        ("present", False),
+    ],
+)
+@on_loop
+async def test_directory_of_a_kept_file_is_needed_unless_a_start_creates_it(
+    pair, monkeypatch, situation, is_problem
+):
+    directory = f"{pair.root}/run/app"
+    monkeypatch.setattr(Permissions, "may_create", lambda *_: situation.startswith("creatable"))
+    pair.owner.write("run/other" if situation == "gone on the owner" else "run/app/app.pid")
+    pair.standby.write("run/app/other" if situation == "present" else "run/other")
+    pair.standby.write("etc/app.conf", f"pid {directory}/app.pid" if "configured" in situation else "")
+    start = {
+        "created by systemd": StartEffects((f"{directory}/",), ""),
+        "created by a command": StartEffects((), f"mkdir -p {directory}"),
+        "created by a script's variable": StartEffects((), 'mkdir -p "$RUN_DIR"'),
+    }
+    pair.held = pair.held._replace(start=start.get(situation, pair.held.start))
+    if situation == "seen by protect":
+        pair.observe("", written="run/app/app.pid")
+    else:
+        pair.held.kept.append(f"{directory}/app.pid")
+    found = await pair.check(compared={f"{pair.root}/etc/app.conf"})
+    assert [(finding.code, finding.path) for finding in found] == [("used-directory", directory)] * is_problem
+
+
+@on_loop
+async def test_directory_that_is_younger_than_the_start_stands_for_its_parent(pair, monkeypatch):
+    async def print_birth_times(_run, *command):
+        return "".join(f"{2_000 if path.endswith('/sockets') else 0} {path}\n" for path in command[3:])
+
+    monkeypatch.setattr(used_owner, "read_output", print_birth_times)
+    monkeypatch.setattr(Permissions, "may_create", lambda *_: False)
+    pair.owner.write("run/app/sockets/main")
+    pair.held = pair.held._replace(kept=[f"{pair.root}/run/app/sockets/main"], started_at=1_000.5)
+    assert [finding.path for finding in await pair.check()] == [f"{pair.root}/run/app"]
+    pair.standby.write("run/app/other")
+    assert await pair.check() == []
+
+
+def test_remedy_for_a_directory_in_run_survives_a_reboot():
+    check = used_standby.UsedPathsCheck("b", Mock(), rpc=Mock(), packages=Mock(), state_dir=Mock())
+    subject = used_standby.Subject(name="app", owner="a", units=[], scope=Scope())
+    assert "tmpfiles.d" in check._describe_directory(subject, "/run/app", "app").remedy
+    assert "install -d -o app /srv/app" in check._describe_directory(subject, "/srv/app", "app").remedy
+
+
+def test_holdings_are_the_written_files_sockets_and_archives_of_a_process(tmp_path, monkeypatch):
+    monkeypatch.setattr(observations, "_SCRATCH", re.compile(r"/cache/app$"))
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(holdings, "MAX_DESCRIPTORS", None)
+    monkeypatch.setattr(holdings, "socket_inodes", lambda pids: set() if pids == [1] else {"7"})
+    listeners = [("7", f"{tmp_path}/socket"), ("7", "@abstract"), ("8", f"{tmp_path}/foreign")]
+    monkeypatch.setattr(holdings.procfs, "read_unix_listeners", lambda _pid: listeners)
+    Path("cache").mkdir()
+    for name in ("settings", "app.jar"):
+        Path(name).touch()
+    properties = defaultdict(str, PIDFile=f"{tmp_path}/pid", RuntimeDirectory="app")
+    with (
+        Path("state").open("w"),
+        Path("cache/app").open("w"),
+        Path("settings").open(),
+        Path("app.jar").open(),
+    ):
+        held = holdings.find_holdings(properties, [os.getpid()])
+    assert [Path(path).name for path in held.kept if path.startswith(f"{tmp_path}/")] == [
+        "pid",
+        "socket",
+        "state",
+    ]
+    assert held.archives == [f"{tmp_path}/app.jar"]
+    assert [held.start.may_create(path) for path in ("/run/app/sub", "/run/apple")] == [True, False]
+
+
+def test_observer_distinguishes_written_from_read_files(tmp_path, monkeypatch):
+    monkeypatch.setattr(usage, "_is_member", lambda *_: True)
+    observer = usage.Observer()
+    for name, mask in (("read", usage._FAN_CLOSE_NOWRITE), ("written", usage._FAN_CLOSE_WRITE)):
+        (tmp_path / name).touch()
+        os.utime(tmp_path / name, (0, 0))
+        observer._record(usage._EVENT.pack(0, 0, 0, 0, mask, os.open(tmp_path / name, os.O_RDONLY), 1), set())
+    assert (list(observer.files()), observer.written_files()) == ([tmp_path / "read"], {tmp_path / "written"})
+
+
+def test_merge_of_observations_is_commutative_and_idempotent():
+    records = [
+        Observation(since=since, units=[UNIT], read=[read], written=["/c"])
+        for since in (0.0, 1.0, 2.0)
+        for read in ("/a", "/b")
+    ]
+    for first in records:
+        for second in records:
+            assert first.merge(second) == second.merge(first) == first.merge(second).merge(second)
