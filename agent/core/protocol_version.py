@@ -86,6 +86,7 @@ COMPARISON_VERSION = 4  # the first version that compares directories and packag
 CERTIFICATE_RULE_VERSION = 7  # the first version that compares only a server's certificate by its expiry
 SELINUX_VERSION = 6  # the first version that compares SELinux
 ESSENTIALS_VERSION = 6  # the first version that has the RPCs of `agent.runtime.essentials`
+USED_PATHS_VERSION = 7  # the first version with the RPCs `used-paths` and `examine-paths`
 SURVEY_VERSION = 5  # the first version that compares all of /etc
 SEARCH_VERSION = 6  # the first version that has the RPCs of `agent.services.config_files.search`
 HOST_REQUEST_VERSION = 4  # the first version that has host requests and start guards

@@ -22,7 +22,7 @@ from agent.comm.rpc import PeerRpc, PeerUnavailableError
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.node import Node
 from agent.core.phrases import Phrase, message
-from agent.core.protocol_version import DEFAULTS_0_7_VERSION, ESSENTIALS_VERSION
+from agent.core.protocol_version import ESSENTIALS_VERSION, USED_PATHS_VERSION
 from agent.executor.check_runner import own_finding
 from agent.runtime.comparison.discovery import PACKAGED_CODE, packages_of
 from agent.runtime.comparison.links import find_named_paths
@@ -122,7 +122,7 @@ class EssentialsCheck:
                     found = await self._check_units(owner, name, essentials, needs)
                 found += await self._check_accounts(owner, essentials, needs)
                 found += await self._check_code(owner, name, essentials, needs)
-                if peer.vocabulary >= DEFAULTS_0_7_VERSION:
+                if peer.vocabulary >= USED_PATHS_VERSION:
                     found += await self._check_used(owner, name, essentials, needs, found=found)
                 return found
         except (PeerUnavailableError, *QUERY_ERRORS) as error:

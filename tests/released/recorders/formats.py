@@ -48,7 +48,9 @@ from agent.runtime.comparison.history import History, Sides
 from agent.runtime.comparison.selinux_settings import Settings
 from agent.runtime.comparison.upgrades import OriginQuery, Origins
 from agent.runtime.essentials import owner as essentials
+from agent.runtime.essentials import used_owner
 from agent.runtime.essentials.code import CodeTree
+from agent.runtime.essentials.observations import Observation
 from agent.services import approvals, drill_cleanup, drills, explain, inspection, sign_outs, topology, what_if
 from agent.services.account.unused_routes import RoutedAddress
 from agent.services.config_files import search
@@ -128,6 +130,11 @@ FORMATS: dict[str, Any] = {
     "confirm-faults response": essentials.Confirmation,
     "code-digests request": tuple[str, CodeTree],
     "code-digests response": essentials.CodeFiles,
+    "used-paths request": str,
+    "used-paths response": used_owner.UsedPaths,
+    "examine-paths request": used_owner.Inquiry,
+    "examine-paths response": used_owner.OwnerFacts,
+    "observed/NAME.json": Observation,
     "selinux response": Settings,
     "readiness response": list[readiness.StandbyCheck],
     "relied-on request": str,
