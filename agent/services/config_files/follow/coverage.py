@@ -16,6 +16,7 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -210,9 +211,10 @@ def _offer_settings(
     trees = [entry for entry in observed if entry.name == TREE]
     pending = set(scope.expand(observed))
     naming = list(mentions)
+    expand = cache(lambda name: scope.expand(_find_referenced([name])))  # Many sites name the same files.
     for _ in range(MAX_INCLUDE_DEPTH):
         for file in naming:
-            named = scope.expand(_find_referenced(mentions[file]))
+            named = {path for name in mentions[file] for path in expand(name)}.difference(mentions, pending)
             pending.update(path for path in named if may_select(Path(file), Path(path)))
         naming = []
         for path in sorted(pending.difference(mentions)):
