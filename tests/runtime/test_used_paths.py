@@ -249,6 +249,15 @@ async def test_renewed_certificate_and_spare_copies_are_no_finding(pair):
 
 
 @on_loop
+async def test_link_with_an_unrelated_name_is_not_needed(pair):
+    for host, subject_hash in ((pair.owner, "ce275665a.0"), (pair.standby, "5f2b90a1c.0")):
+        host.write("etc/certs/host.pem")
+        (host.tree / "etc/certs" / subject_hash).symlink_to("host.pem")
+    pair.observe("etc/certs/host.pem")
+    assert await pair.check() == []
+
+
+@on_loop
 async def test_file_of_an_earlier_release_is_no_finding(pair):
     names = "opt/app/releases/1/table opt/app/releases/2/table opt/tool-1/table"
     pair.owner.write(names)
@@ -412,11 +421,21 @@ def test_holdings_are_the_written_files_sockets_and_archives_of_a_process(tmp_pa
 def test_observer_distinguishes_written_from_read_files(tmp_path, monkeypatch):
     monkeypatch.setattr(usage, "_is_member", lambda *_: True)
     observer = usage.Observer()
+    observer._started_at = float("inf")
     for name, mask in (("read", usage._FAN_CLOSE_NOWRITE), ("written", usage._FAN_CLOSE_WRITE)):
         (tmp_path / name).touch()
-        os.utime(tmp_path / name, (0, 0))
         observer._record(usage._EVENT.pack(0, 0, 0, 0, mask, os.open(tmp_path / name, os.O_RDONLY), 1), set())
     assert (list(observer.files()), observer.written_files()) == ([tmp_path / "read"], {tmp_path / "written"})
+
+
+def test_copy_with_an_old_time_counts_as_written_unless_it_is_an_archive(tmp_path):
+    observer = usage.Observer()
+    observer._started_at = 1.0
+    for name in ("copy", "orders.war"):
+        (tmp_path / name).touch()
+        os.utime(tmp_path / name, (0, 0))
+        observer._files.add(str(tmp_path / name))
+    assert observer.written_files() == {tmp_path / "copy"}
 
 
 def test_merge_of_observations_is_commutative_and_idempotent():

@@ -101,9 +101,10 @@ class Observer:
         found = set[Path]()
         for path in map(Path, self._files | self._written):
             with suppress(OSError):  # The file was temporary.
-                if path.is_file() and (
-                    str(path) in self._written or path.stat().st_mtime >= self._started_at
-                ):
+                status = path.stat()
+                # A copy may keep the original's time, whereas a start may only `chown` a deployed archive.
+                changed_at = status.st_mtime if is_archive(path.name) else status.st_ctime
+                if path.is_file() and (str(path) in self._written or changed_at >= self._started_at):
                     found.add(path)
         return found
 
@@ -230,6 +231,11 @@ def code_directory(path: Path) -> Path | None:
     """Return the directory of one application's code or content that contains a path, or None."""
     match = _CODE.fullmatch(str(path))
     return Path(match[1]) if match else None
+
+
+def is_archive(path: str) -> bool:
+    """Return whether a file's name marks it as an archive of code."""
+    return path.endswith((".war", ".ear", ".jar", ".phar", ".pyz"))
 
 
 def is_required(entry: Path) -> bool:

@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from agent.runtime.comparison.discovery import MAX_PROCESSES
-from agent.runtime.essentials.observations import find_archive, is_archive, is_scratch
+from agent.runtime.comparison.usage import is_archive
+from agent.runtime.essentials.observations import find_archive, is_scratch
 from agent.runtime.essentials.units import StartEffects, shares_root
 from agent.system import procfs
 from agent.system.text import is_nameable

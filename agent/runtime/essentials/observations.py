@@ -26,7 +26,7 @@ from agent.system.text import is_nameable
 
 MAX_SEARCHED_LINKS = 1_000  # The number of entries in one directory.
 _UNPACKED = (".war", ".ear")  # A server unpacks these archives beside themselves.
-_ARCHIVES = (*_UNPACKED, ".jar", ".phar", ".pyz")
+_VERSION = re.compile(r"[-_.]?\d+")
 _SCRATCH = re.compile(r"^/(dev|proc|sys)/|/(\.?caches?|te?mp|logs?)/")
 _BYPRODUCT = re.compile(r"^/run/|\.(cache|te?mp|pid|lock|log([.-]\d[^/]*)?)$")
 
@@ -95,11 +95,15 @@ def describe_files(
 
 
 def _find_links(directory: Path) -> dict[str, str]:
-    """Return a link for each target of the links in a directory. The longest name is the most specific."""
+    """Return, by target, the links in a directory whose names differ from the target's only in a version."""
+    found = dict[str, str]()
     with suppress(OSError), os.scandir(directory) as entries:
-        links = sorted(entry.path for entry in islice(entries, MAX_SEARCHED_LINKS) if entry.is_symlink())
-        return {os.path.realpath(link): link for link in sorted(filter(is_nameable, links), key=len)}
-    return {}
+        links = [entry.path for entry in islice(entries, MAX_SEARCHED_LINKS) if entry.is_symlink()]
+        for link in sorted(filter(is_nameable, links), key=lambda link: (len(link), link)):
+            target = os.path.realpath(link)
+            if _VERSION.sub("", target) == _VERSION.sub("", link):
+                found[target] = link  # The longest name is the most specific.
+    return found
 
 
 def find_archive(file: Path) -> str:
@@ -108,11 +112,6 @@ def find_archive(file: Path) -> str:
         return ""
     archives = (f"{parent}{suffix}" for parent in file.parents[:-1] for suffix in _UNPACKED)
     return next(filter(os.path.isfile, archives), "")
-
-
-def is_archive(path: str) -> bool:
-    """Return whether a file's name marks it as an archive of code."""
-    return path.endswith(_ARCHIVES)
 
 
 def is_scratch(path: str) -> bool:

@@ -20,9 +20,10 @@ from agent.core.ids import HierarchyId
 from agent.runtime.comparison.file_facts import MAX_HEAD_BYTES, Detail, find_owner_names, read_facts
 from agent.runtime.comparison.packages import PackageDatabase
 from agent.runtime.comparison.scope import is_distributed
+from agent.runtime.comparison.usage import is_archive
 from agent.runtime.essentials.faults import Fault, FileUse, Permissions
 from agent.runtime.essentials.holdings import Holdings
-from agent.runtime.essentials.observations import Observation, is_archive, load_observation
+from agent.runtime.essentials.observations import Observation, load_observation
 from agent.runtime.essentials.owner import TIMEOUT_S, HostEssentials
 from agent.runtime.essentials.units import DYNAMIC_IDS
 from recovery_kits.contract import Run

@@ -26,9 +26,10 @@ from agent.runtime.comparison.discovery import packages_of
 from agent.runtime.comparison.links import find_named_paths
 from agent.runtime.comparison.packages import Package, PackageDatabase
 from agent.runtime.comparison.scope import Scope, is_distributed, selects
+from agent.runtime.comparison.usage import is_archive
 from agent.runtime.essentials.code import CodeTree
 from agent.runtime.essentials.faults import Fault, FileUse, Permissions, name_fault
-from agent.runtime.essentials.observations import Observation, extend_observation, is_archive, is_byproduct
+from agent.runtime.essentials.observations import Observation, extend_observation, is_byproduct
 from agent.runtime.essentials.units import UnitNeeds
 from agent.runtime.essentials.used_owner import (
     EXAMINE,
