@@ -149,6 +149,20 @@ async def test_listing_omits_the_files_of_other_hierarchies_and_is_not_repeated(
     assert await owner.call(GET_LISTING, listing.token) == Listing(token=listing.token)
 
 
+@pytest.mark.parametrize("is_included", [False, True])
+@on_loop
+async def test_listing_has_a_copy_only_if_the_settings_include_it(owner, is_included):
+    original, copy = owner.paths("site/app.conf", "site/app.conf.20270103")
+    (owner.home / "site").mkdir()
+    (owner.home / "site/app.conf").write_text("include app.conf.*;" * is_included)
+    (owner.home / "site/app.conf.20270103").touch()
+    owner.configure(compare=["site/**"])
+    owner.readiness.history.versions.return_value = {original: Version("digest", is_agreed=True)}
+    listing = await owner.call(GET_LISTING)
+    assert original in listing.covered
+    assert (copy in listing.covered, listing.needed) == (is_included, [])
+
+
 @on_loop
 async def test_listing_is_renewed_after_a_change_of_a_file_or_of_the_configuration(owner):
     owner.configure(compare=["extra.conf"])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 from agent.api.reports import HierarchyOnNode, HierarchyView, ReadyView, ShortfallView, StandbyView
 from agent.core.ids import NodeId
@@ -60,11 +61,12 @@ def note_view(text: str, check: CheckId = CheckId.NOTE) -> ShortfallView:
 def _needs_operator(found: Shortfall, *, follows: bool) -> bool:
     """Return whether a standby's problem lasts until an operator acts."""
     check = identify(found)
+    phrase: Mapping[str, Any] = found.phrase or {}
     if check is CheckId.NOT_FOLLOWED:
-        return (found.phrase or {}).get("why", {}).get("id") not in {"follow-unchecked", "follow-error"}
+        return phrase.get("why", {}).get("id") not in {"follow-unchecked", "follow-error"}
     if follows and check in {CheckId.CHANGED_ON_OWNER, CheckId.FILE_DIFFERS}:
         # The owner's change may be on its way. Otherwise, `follow` reports an obstacle of its own.
-        return (found.phrase or {}).get("cause", {}).get("id") != "changed-on-owner"
+        return bool(phrase.get("cause", {}).get("id") != "changed-on-owner")
     return not (effect_of(found).is_passing or check in _EXTERNAL_CHECKS)
 
 

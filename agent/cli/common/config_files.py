@@ -63,7 +63,7 @@ def find_differences(
             found = [
                 file._replace(
                     change=report.changes.get(file.difference.path, Change.UNKNOWN),
-                    is_own_certificate=file.difference.path in report.own_certificates,
+                    is_own_certificate=file.difference.path in (report.own_certificates or ()),
                 )
                 for file in found
             ]

@@ -128,10 +128,11 @@ class NeedsCollector:
         trees = [entry for entry in self._files(name) if entry.name == TREE]
         return [*trees, *filter(is_required, self._uses(name))]
 
-    async def find_copies(self, name: HierarchyId, files: Collection[str], named: Collection[str]) -> Copies:
+    async def find_copies(
+        self, name: HierarchyId, files: Collection[str], named: Collection[str], agreed: Collection[str] = ()
+    ) -> Copies:
         """Return this node's copies among the `files` of `trees`. `named` has the single files that count."""
         entries = [*self.trees(name), *map(Path, named)]
-        agreed = await self.list_agreed(name)
         scope = self.scope(name)
         copies = await self._disk.run(lambda: find_copies({*files, *named}, entries, agreed, scope))
         self._read_backups[name] = sorted(copies.backups.keys() - copies.spares.keys())
@@ -189,7 +190,8 @@ class NeedsCollector:
             if trees := self.trees(hierarchy):
                 tree_files = await self._facts.tree_fingerprints(trees, scope)
                 named = [item.name for _, item in items if item.kind == "file"]
-                copies = await self.find_copies(hierarchy, tree_files, named)
+                agreed = await self.list_agreed(hierarchy)
+                copies = await self.find_copies(hierarchy, tree_files, named, agreed)
             settings = [*(item.name for _, item in items if item.kind == "file"), *(tree_files or ())]
             deployment = await self._find_deployment(hierarchy, settings, scope)
         except OSError as error:

@@ -56,7 +56,8 @@ class FileReport(msgspec.Struct, frozen=True, kw_only=True):
     backup: str = ""
     surveyed: list[Difference] = []  # the further differences, which are printed or copied only by name
     changes: dict[str, Change] = {}  # the cause of each difference, by path, as far as it has a history
-    own_certificates: list[str] = []  # the differing certificates that the readiness check accepts
+    # The differing certificates that the readiness check accepts.
+    own_certificates: list[str] | msgspec.UnsetType = msgspec.UNSET
 
 
 class Survey(msgspec.Struct, frozen=True, kw_only=True):

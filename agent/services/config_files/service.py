@@ -13,6 +13,7 @@ import asyncio
 from contextlib import suppress
 from pathlib import Path
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from agent.comm.rpc import Method, PeerUnavailableError, compressed, json_of
@@ -168,7 +169,7 @@ class ConfigFiles:
             notes=[*notes, *omissions, *manifest.notes],
             surveyed=surveyed,
             changes=changes,
-            own_certificates=await self._find_own_certificates(owner, name, differences),
+            own_certificates=await self._find_own_certificates(owner, name, differences) or UNSET,
         )
 
     async def _find_own_certificates(

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -21,7 +21,9 @@ from agent.runtime.application_files import ApplicationFiles
 from agent.runtime.comparison.discovery import discover
 from agent.runtime.comparison.history import read_files
 from agent.runtime.comparison.scope import TREE, Scope
+from agent.runtime.comparison.spares import find_agreed_spares
 from agent.runtime.comparison.usage import is_required
+from agent.runtime.comparison.versions import Version
 from agent.runtime.context import ServiceContext
 from agent.services.config_files import disk
 from agent.services.config_files.descriptions import describe_error
@@ -51,6 +53,13 @@ class _Cached(NamedTuple):
     coverage: Coverage
     config_digest: str
     expires_at: float
+
+
+def _find_spares(paths: Collection[str], sources: Sources, recorded: Mapping[str, Version]) -> set[str]:
+    """Return the spare copies among `paths`, which neither follow nor hold other changes. This blocks."""
+    entries = [*sources.named, *sources.declared, *sources.listings, *sources.used]
+    agreed = {path for path, version in recorded.items() if version.is_agreed}
+    return find_agreed_spares(paths, entries, agreed)
 
 
 class SettingsOwner:
@@ -91,13 +100,18 @@ class SettingsOwner:
                 recorded = await self._files.history.versions(name)
                 deleted = await self._disk.run(lambda: current.select_deleted(recorded, scope))
                 removed = await self._disk.run(lambda: current.select_deleted_settings(recorded, scope))
+                covered = {*current.covered, *deleted}
+                offered = {**dict.fromkeys(removed, False), **current.offered}
+                spares = await self._disk.run(
+                    lambda: _find_spares({*covered, *current.needed, *offered}, current.sources, recorded)
+                )
         except QUERY_ERRORS as error:
             return Listing(error=describe_error(error))
         return Listing(
             token=current.token,
-            covered=sorted({*current.covered, *deleted}),
-            needed=sorted(current.needed),
-            offered={**dict.fromkeys(removed, False), **current.offered} or UNSET,
+            covered=sorted(covered - spares),
+            needed=sorted(set(current.needed) - spares),
+            offered={path: value for path, value in offered.items() if path not in spares} or UNSET,
         )
 
     async def _survey(self, name: HierarchyId) -> Coverage:
