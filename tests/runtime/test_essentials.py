@@ -25,6 +25,7 @@ from agent.runtime.essentials.faults import Fault, FileUse, Permissions, find_oc
 from agent.runtime.essentials.standby import EssentialsCheck
 from agent.system.blocking import DiskRunner
 from agent.system.programs import find_program
+from recovery_kits.contract import Finding
 from tests.runtime.test_comparison import create
 from tests.support.waiting import on_loop
 
@@ -104,6 +105,17 @@ async def test_log_directory_without_an_open_log_is_needed_if_a_setting_names_it
     needs = OwnerNeeds([], {}, 0, {str(tmp_path / "app.conf"): "contents"})
     found = await standby(unit).check("a", "app", needs, is_fresh=True)
     assert [finding.code for _, finding in found] == expected
+
+
+@pytest.mark.parametrize(("version", "expected"), [(6, []), (7, ["used-file"])])
+@on_loop
+async def test_used_paths_are_checked_only_against_an_owner_that_serves_them(version, expected):
+    check = standby(units.UnitNeeds(tag="web", unit="web.service"))
+    check._node.state.peers["a"].vocabulary = version
+    check._needs.trees = lambda _name: []
+    check._used = AsyncMock()
+    check._used.check.return_value = [Finding("is missing", "", code="used-file")]
+    assert await codes(check) == expected
 
 
 SNIPPET = {"snippets/host.conf": "ssl_certificate ETC/host.pem;"}
