@@ -418,6 +418,13 @@ def test_holdings_are_the_written_files_sockets_and_archives_of_a_process(tmp_pa
     assert [held.start.may_create(path) for path in ("/run/app/sub", "/run/apple")] == [True, False]
 
 
+def test_unit_that_has_never_started_has_created_no_directory_since_the_boot(monkeypatch):
+    monkeypatch.setattr(holdings, "time", Mock(time=lambda: 5_000.0, monotonic=lambda: 100.0))
+    for began_us, expected in (("0", 5_000.0), ("40000000", 4_940.0)):
+        properties = defaultdict(str, InactiveExitTimestampMonotonic=began_us)
+        assert holdings.find_holdings(properties, []).started_at == expected
+
+
 def test_observer_distinguishes_written_from_read_files(tmp_path, monkeypatch):
     monkeypatch.setattr(usage, "_is_member", lambda *_: True)
     observer = usage.Observer()

@@ -84,16 +84,26 @@ def check_found_files_are_printed_and_copied_only_by_name(cluster: Cluster) -> N
     assert (code, "note:" in output) == (0, False), output
 
 
+def check_file_that_was_read_must_exist(cluster: Cluster) -> None:
+    owner, standby = cluster.boxes.values()
+    shell(standby, "rm /usr/share/blog/page")
+    code, output = ready(owner)
+    assert (code, "/usr/share/blog/page, which the application needs, is missing" in output) == (1, True), (
+        output
+    )
+    shell(standby, "echo another >/usr/share/blog/page")
+
+
 def check_packaged_code_and_unused_files_give_only_notes(cluster: Cluster) -> None:
     owner, standby = cluster.boxes.values()
     library = shell(owner, "realpath /lib/*-linux-gnu/libexpat.so.1")
     shell(
         standby,
-        f"rm -r /usr/share/blog/page /var/log/blog; echo other >/etc/unused/settings; echo >>{library}",
+        f"rm -r /var/log/blog; echo other >/etc/unused/settings; echo >>{library}",
     )
     code, output = ready(owner)
     assert code == 0
-    assert "note: /usr/share/blog/page exists only on the owner" in output
+    assert "note: /usr/share/blog/page has other contents" in output
     assert "note: /var/log/blog exists only on the owner" in output
     assert "note: /etc/unused/settings has other contents" in output
     assert f"note: {library} has other contents" in output
@@ -106,4 +116,5 @@ def test_used_files_are_required_and_other_files_are_notes(cluster: Cluster) -> 
     """Each step builds on the previous one, so separate tests could not run on different workers."""
     check_protect_reports_other_password_and_missing_link_to_the_data(cluster)
     check_found_files_are_printed_and_copied_only_by_name(cluster)
+    check_file_that_was_read_must_exist(cluster)
     check_packaged_code_and_unused_files_give_only_notes(cluster)

@@ -28,7 +28,7 @@ class Holdings(NamedTuple):
     kept: list[str]  # The PID file, the listening Unix sockets, and the files that are open for writing.
     archives: list[str]  # The archives of code that are open for reading.
     start: StartEffects
-    started_at: float  # The Unix time at which the present start began.
+    started_at: float  # The Unix time at which the last start began, or now if there was none.
 
 
 def find_holdings(properties: Properties, pids: Sequence[int]) -> Holdings:
@@ -42,8 +42,9 @@ def find_holdings(properties: Properties, pids: Sequence[int]) -> Holdings:
     archives = {
         find_archive(Path(path)) or path for path, _ in opened if is_archive(path) and path not in kept
     }
-    age_s = time.monotonic() - int(properties["InactiveExitTimestampMonotonic"] or 0) / 1e6
-    return Holdings(_select(kept), _select(archives), StartEffects.of_unit(properties), time.time() - age_s)
+    began_us = int(properties["InactiveExitTimestampMonotonic"] or 0)
+    started_at = time.time() - (time.monotonic() - began_us / 1e6 if began_us else 0)
+    return Holdings(_select(kept), _select(archives), StartEffects.of_unit(properties), started_at)
 
 
 def _select(paths: set[str]) -> list[str]:
