@@ -26,7 +26,7 @@ HIDDEN = "(hidden from guests)"
 FREE_TEXT = frozenset(
     {"why", "why_not", "why_unknown", "text", "progress", "trouble", "troubles", "problem", "remedy"}
     | {"shortfalls", "unproved", "warnings", "remarks", "rolling", "returned", "question", "error"}
-    | {"changed_files", "aws_setup_command", "evidence"}
+    | {"changed_files", "aws_setup_command", "evidence", "files", "restore_command"}
 )
 # The URL in the command of a guided operation may contain a token.
 _CHECK_URL = re.compile(r"(?<=--check )\S+")
