@@ -30,7 +30,7 @@ from agent.cli.ui.status import MAX_WORDS, status_page
 from agent.i18n import LANGUAGES, texts
 from agent.system import aws_access
 from agent.system.aws_access import AccessFailure
-from agent.system.causes import Cause
+from agent.system.causes import Cause, UntriedSettings
 from agent.system.condition_view import ConditionView
 from agent.system.filesystem_view import FilesystemView
 from tests.api.analysis.test_health import BALANCED, UNGUARDED, backends
@@ -45,6 +45,7 @@ FAILED = ResourceOnNode(state="OSF", why="exited with 1")
 RUNNING = {tag: ResourceOnNode(state="ISP") for tag in TAGS}
 DENIAL = "DescribeRouteTables: UnauthorizedOperation: " + "not authorized " * 12
 RECOVER = f"kage recover {DATABASE}"
+UNTRIED = UntriedSettings(files="/etc/db.conf", restore_command="sh /backup/restore.sh")
 
 
 class Case(NamedTuple):
@@ -153,6 +154,11 @@ CASES = {
         failed_over(diagnosis("port-taken", port="80", program="nc", pid="7")),
         "runs on db-02 without a standby, because port 80 is already in use by nc (PID 7) on db-01.",
         f"Stop the program that uses port 80 on db-01, then retry: {RECOVER}",
+    ),
+    "followed settings": Case(
+        failed_over(replace(diagnosis("log-line", line="typo"), untried=UNTRIED)),
+        'failed on db-01 with followed settings that have never run there: it reports "typo".',
+        f"sh /backup/restore.sh && {RECOVER}",
     ),
     "agent without diagnoses": Case(
         failed_over(), f"because {DATABASE} failed on db-01: exited with 1.", RECOVER
