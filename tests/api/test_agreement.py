@@ -182,10 +182,7 @@ def disagreements(site: Site, agent: AgentProcess, expected: Situation, pages: i
     assert console.health is not None
     answers = {
         "status": (
-            [
-                *re.findall(r"(?m)^(?:health: )?(healthy|degraded|down|unknown)(?::|$)", status.lower())[:1],
-                *re.findall(r"(?m)^app  (.+?)(?:  switchback.*)?$", status),
-            ],
+            re.findall(r"(?m)^(?:app |Health:) (.+?)(?:  switchback.*)?$", status),
             [health, headline],
         ),
         "check": (

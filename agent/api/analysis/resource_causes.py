@@ -209,6 +209,11 @@ def _add_fault(symptoms: Symptoms, group: Sequence[Cause], views: dict[str, Hier
             command = found.untried.restore_command
             fault.add_consequence(finding(id_, files=found.untried.files, node=node, command=command))
         _claim_readiness(symptoms, fault, views[found.hierarchy], node)
+    _set_effect(symptoms, fault, lead, view)
+
+
+def _set_effect(symptoms: Symptoms, fault: Fault, lead: Cause, view: HierarchyView) -> None:
+    """Describe what a fault does to the services, unless they are simply not running."""
     names = [item.name for item in fault.headlines]
     if names and headline_of(fault.headlines[0]).id == "stuck":  # The resource may still be running.
         fault.effect = describe_headline(fault.headlines[0])
