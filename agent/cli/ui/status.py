@@ -114,6 +114,9 @@ def _fault_page(
         if view.name not in names or (view.verdict.headline or view.verdict).id == "in-service":
             brief = replace(view, verdict=replace(view.verdict, why=[]))
             page.append(_verdict(report, brief if omitted >= _Omitted.REMARKS else view))
+    state = health_rows(replace(health, problems=[]))  # Scripts search for this line, so it is never cut.
+    is_cut = omitted >= _Omitted.EXCESS and len(health.causes) == 1
+    page += [] if is_cut else state
     explained = {text for entry in health.causes for text in entry.explains.warnings}
     warnings = _warnings(report, with_notes=omitted < _Omitted.NOTES)
     page += [Row(), _header(report), *space_warnings(report, explained), *warnings]
@@ -128,8 +131,9 @@ def _fault_page(
         footer += [Row(), *(Row((Cell(step, "yellow"),)) for step in steps[: 1 if is_terse else None])]
     if omitted > _Omitted.NOTES and report.hierarchies:
         footer += [Row(), Row((Cell(texts(language()).page["status-folded"], "dim"),))]
-    if omitted >= _Omitted.EXCESS and len(health.causes) == 1:
-        return [*_cut_page(page, health.causes[0], report.node, MAX_WORDS - _count_words(footer)), *footer]
+    if is_cut:
+        ending: Page = [*state, *footer]
+        return [*_cut_page(page, health.causes[0], report.node, MAX_WORDS - _count_words(ending)), *ending]
     return [*page, *footer, *_closing_rows(report)]
 
 

@@ -168,8 +168,8 @@ def test_consequence_names_a_resource_as_its_cause_does() -> None:
     assert "db.service has failed on every node" in statement_text(entry.consequences[0])
 
 
-def test_health_state_is_printed_once() -> None:
-    assert "Health:" not in printed(lost_standby(), Evidence())
+def test_every_status_has_the_line_with_the_health_state() -> None:
+    assert "Health: degraded" in printed(lost_standby(), Evidence())
     assert "Health: healthy" in printed(status(), Evidence())
 
 

@@ -300,6 +300,7 @@ def test_arbiter_outage_degrades_a_cluster_without_hierarchies() -> None:
         await asyncio.sleep(15)
         printed = (await virtual["a"].kage("status")).stdout
         assert printed.startswith("Degraded: ")
+        assert "Health: degraded" in printed
         assert english("advice.reach-arbiter", node="a") in printed
         virtual.arbiter.is_down = False
         await asyncio.sleep(15)

@@ -50,7 +50,7 @@ def test_all_views_agree_and_only_check_exits_by_state(
     assert output("status", "groupware", "--check", exits=code).startswith(headline)
     assert json.loads(output("status", "--check", "--json", exits=code))["health"]["state"] == state
     summary = output("status").partition("\n\n")[0]
-    assert summary.startswith(f"{state.capitalize()}: ") or summary.endswith(f"Health: {state}")
+    assert summary.endswith(f"Health: {state}")
     watched = next(status_command._status_pages(AgentClient(socket_path), None))
     assert render_page(watched, terminal=False).startswith(summary)
     assert f"Health: {state}" in output(
