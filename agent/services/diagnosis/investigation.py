@@ -30,6 +30,7 @@ from recovery_kits.filesystem.kit import PROBE_FILE
 from recovery_kits.filesystem.mounts import Mount, top_mount
 from recovery_kits.linux.sockets import PortHolder, tcp_listeners
 from recovery_kits.sdk.log_lines import MAX_LINES, make_plain
+from recovery_kits.sdk.output import read_output
 from recovery_kits.sdk.traces import Traces
 
 STEP_TIMEOUT_S = 3.0
@@ -98,7 +99,7 @@ class Investigator:
         locations = [*traces.files, *logs.list_log_locations(traces.units)]
         if traces.command:  # The recovery of a container deletes its log, so this does not wait.
             argv = (*traces.command, f"{subject.period.since:.3f}")
-            output = await self._run("sh", "-c", 'exec "$@" 2>&1', "sh", *argv, env={})
+            output = await read_output(self._run, "sh", "-c", 'exec "$@" 2>&1', "sh", *argv, env={})
             self._add_lines(findings, output.split("\n"))
         if locations:
             await asyncio.sleep(JOURNAL_DELAY_S)

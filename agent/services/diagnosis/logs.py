@@ -19,11 +19,13 @@ import msgspec
 from agent.decoding import decode_json
 from recovery_kits.contract import CommandFailed
 from recovery_kits.sdk.log_lines import MAX_LINES
+from recovery_kits.sdk.output import read_output
 
 Run = Callable[..., Awaitable[str]]
 
 LOG_ROOT = Path("/var/log")
 MAX_FILES = 3
+MAX_LISTED = 200  # Only this many of the newest files in the log directories are considered.
 TAIL_BYTES = 64 << 10
 # The MESSAGE_ID with which systemd reports that the kernel has killed a unit's process for lack of memory.
 _OOM_KILL_ID = "fe6faa94e7774663a0da52717891d8ef"
@@ -144,8 +146,9 @@ async def read_files(run: Run, locations: Sequence[Path], period: Period, units:
     If some files are named after the instance of a unit, the others belong to other instances. Raise OSError
     if a program cannot be started.
     """
-    script = 'find "$@" -maxdepth 1 -type f -printf "%T@ %s %p\\n" 2>/dev/null; :'
-    listing = await run("sh", "-c", script, "sh", *map(str, locations), env={})
+    find = 'find "$@" -maxdepth 1 -type f -printf "%T@ %s %p\\n" 2>/dev/null'
+    script = f"{find} | sort -n | tail -n {MAX_LISTED}"
+    listing = await read_output(run, "sh", "-c", script, "sh", *map(str, locations), env={})
     rows = re.findall(r"(?m)^(\d+\.\d+) (\d+) (/.*)$", listing)
     files = [(float(modified), int(size), path) for modified, size, path in rows]
     files = [file for file in files if not _NOT_ERROR_LOG.search(Path(file[2]).name)]
@@ -158,7 +161,7 @@ async def read_files(run: Run, locations: Sequence[Path], period: Period, units:
         skip = max(0, size - TAIL_BYTES)
         options = ("iflag=nofollow,nonblock,skip_bytes,count_bytes", f"skip={skip}", f"count={size - skip}")
         try:
-            tail = await run("dd", f"if={path}", *options, "bs=64K", "status=none", env={})
+            tail = await read_output(run, "dd", f"if={path}", *options, "bs=64K", "status=none", env={})
         except CommandFailed:  # The file has been rotated.
             continue
         lines += select_period(tail.split("\n")[1 if skip else 0 :], modified, period)
@@ -204,4 +207,4 @@ def _read_time_of_day(line: str) -> int | None:
 
 async def _run_journalctl(run: Run, period: Period, *options: str) -> str:
     limits = (f"--since=@{period.since:.3f}", f"--until=@{period.until:.3f}", f"--lines={MAX_LINES}")
-    return await run("journalctl", "--quiet", "--no-pager", *limits, *options, env={})
+    return await read_output(run, "journalctl", "--quiet", "--no-pager", *limits, *options, env={})
