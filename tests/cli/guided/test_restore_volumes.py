@@ -259,7 +259,7 @@ def make_volume(folder: Path, damage: str = "") -> Path:
             "passed",
             "",
         ),
-        ("", "echo no table; false", False, "failed", "no table; the command has failed"),
+        ("", "echo no table; false", False, "failed", "the command has failed: no table"),
         ("clri table", "true", False, "failed", f"the filesystem of {TAG} is damaged"),
         ("", "sleep 3599", True, "skipped", "db-01 is taking over"),
     ],

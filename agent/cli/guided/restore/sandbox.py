@@ -30,6 +30,7 @@ Result = Literal["passed", "failed", "skipped"]
 POLL_INTERVAL_S, EXIT_TIMEOUT_S = 0.5, 60.0
 MAX_OUTPUT_BYTES = 4_096
 _FAILED = 99  # Any other exit status means that the sandbox could not be set up.
+_SEPARATOR = "--- kage test step ---"  # The script prints it before each step, and before a step's failure.
 _CHECKERS = {"ext4": ("e2fsck", "-f", "-n"), "xfs": ("xfs_repair", "-n")}
 _LAUNCHER = (
     *("setpriv", "--pdeathsig", "KILL", "nice", "unshare", "--mount", "--net", "--ipc", "--pid"),
@@ -71,17 +72,28 @@ def run_test(
             process.kill()
             process.wait(EXIT_TIMEOUT_S)
         output.seek(max(output.tell() - MAX_OUTPUT_BYTES, 0))
-        text = last_lines(output.read().decode(errors="replace"))
+        text = output.read().decode(errors="replace")
     if not result.reached:
         return "skipped", result.text
     if process.returncode not in {0, _FAILED}:
-        raise StepError(f"cannot set up the namespaces for the test: {text}")
-    return ("failed", text) if process.returncode else ("passed", "")
+        raise StepError(
+            f"cannot set up the namespaces for the test: {last_lines(text.split(_SEPARATOR)[-1])}"
+        )
+    return ("failed", _describe_failure(text)) if process.returncode else ("passed", "")
+
+
+def _describe_failure(output: str) -> str:
+    """Return which step has failed, followed by the last lines that this step has printed."""
+    steps, _, description = output.rpartition(_SEPARATOR)
+    quotation = last_lines(steps.rpartition(_SEPARATOR)[2])
+    return ": ".join(filter(None, (description.strip(), quotation)))
 
 
 def _script(layout: Layout, copies: Mapping[str, Copy], command: str | None) -> Iterator[str]:
     def step(description: str, *argv: object) -> str:
-        return f"{shlex.join(map(str, argv))} || {{ echo {shlex.quote(description)}; exit {_FAILED}; }}"
+        begin = shlex.join(("echo", _SEPARATOR))
+        fail = shlex.join(("echo", _SEPARATOR, description))
+        return f"{begin}; {shlex.join(map(str, argv))} || {{ {fail}; exit {_FAILED}; }}"
 
     for point in layout.managed:
         yield f"umount --lazy {shlex.quote(str(point))} 2>/dev/null || true"
