@@ -218,6 +218,29 @@ async def test_open_archive_is_needed_without_an_observation(pair):
     assert await pair.list_checks() == ["used-file"]
 
 
+@pytest.mark.parametrize(
+    ("line", "needed"),
+    [
+        ("@include common", ["common", "nested"]),
+        ("auth  include  common", ["common", "nested"]),
+        ("include_if_exists = '../pam.d/nested'", ["nested"]),
+        ('include "nested";', ["nested"]),
+        ("# @include common", []),
+        ("include common*", []),
+        ("include absent", []),
+        ("banner common", []),
+    ],
+)
+@on_loop
+async def test_included_file_is_needed_although_it_was_not_read_yet(pair, line, needed, monkeypatch):
+    monkeypatch.setattr(compared, "is_required", lambda _: True)
+    for host in (pair.owner, pair.standby):
+        host.write("etc/pam.d/app", line)
+    pair.owner.write("etc/pam.d/common etc/pam.d/nested", "@include nested")
+    pair.observe("", entries=[str(pair.root / "etc/pam.d/app")])
+    assert [Path(finding.path).name for finding in await pair.check()] == needed
+
+
 @on_loop
 async def test_temporary_files_caches_logs_and_data_never_count(pair):
     names = (

@@ -12,6 +12,7 @@ Invariants:
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -35,6 +36,7 @@ MAX_TOTAL_CHARS = 2 * 1024 * 1024  # A compared directory may hold much code. Un
 MAX_NAMED_PATHS = 2_000
 _COMMENT = re.compile(r"^[ \t]*[#;].*", re.MULTILINE)
 _ABSOLUTE = re.compile(r"(?<![\w./-])(?:-\w?)?(/[\w@+][\w./@+-]*)")
+_INCLUDE = re.compile(r"""include\w*[ \t=("']+([\w./@+-]+)(?![^\s;"')])""", re.IGNORECASE)
 _COMMAND = re.compile(r"^[ \t]*Exec\w+\s*=(.*)", re.MULTILINE)
 _WORKING_DIRECTORY = re.compile(r"^[ \t]*WorkingDirectory\s*=\s*-?(/.*\S)", re.MULTILINE)
 _UNIT_FILE = re.compile(r".*\.(service|socket)(\.d/[^/]+)?")
@@ -138,6 +140,23 @@ def compare_links(links: Iterable[DeployedLink], owner: str, standby: str) -> li
         code = CheckId.LINK_DIFFERS if link.is_required and not path.exists() else CheckId.CODE_DIFFERS
         findings.append(replace(own_finding(problem, remedy), code=code))
     return findings
+
+
+def find_included_files(settings: Iterable[Path]) -> set[Path]:
+    """Return the existing files that settings include by name, directly or through each other."""
+    pending = sorted(set(settings), key=_reading_order, reverse=True)
+    included = set[Path]()
+    remaining = MAX_TOTAL_CHARS
+    while pending and remaining > 0 and len(included) < MAX_NAMED_PATHS:
+        file = pending.pop()
+        text = read_settings(file)
+        remaining -= len(text)
+        for name in _INCLUDE.findall(text):
+            path = Path(os.path.normpath(file.parent / name))
+            if path not in included and os.path.isfile(path):  # noqa: PTH113 (it never raises)
+                included.add(path)
+                pending.append(path)
+    return included
 
 
 def _reading_order(file: Path) -> tuple[bool, bool, str]:

@@ -20,6 +20,7 @@ from agent.cli.ui.sentences import Sentence
 from agent.core.phrases import message
 from agent.executor.data_placement import links_of
 from agent.runtime.comparison.discovery import discover, discover_by_data
+from agent.runtime.comparison.links import find_included_files
 from agent.runtime.comparison.packages import PackageDatabase
 from agent.runtime.comparison.scope import Scope, selects
 from agent.runtime.comparison.usage import Observer, classify, is_required
@@ -86,7 +87,9 @@ def store_observation(
     required = set[str]()
     with suppress(OSError):  # The readiness check reports a directory that cannot be listed.
         required.update(scope.expand(filter(is_required, map(Path, entries))))
-    seen = describe_files(observer.files(), observer.written_files(), scope, required)
+    # An application may read an included file only later, as PAM does at the first login.
+    read = {*observer.files(), *find_included_files(map(Path, required))}
+    seen = describe_files(read, observer.written_files(), scope, required)
     if not (seen.read or seen.written):
         return []
     seen = replace(seen, since=time.time() if is_first else 0.0, units=sorted(observer.units))
