@@ -281,6 +281,10 @@ def test_document_root_is_code_although_it_was_not_observed(tmp_path, monkeypatc
         ("mkdir -p /var/log/shop", "/var/log/shop/2027-01", True),
         ("install -d ${LOG_DIR}", "/var/log/shop", True),
         ("mkdir /run/shop ; shop $OPTIONS", "/var/log/shop", False),
+        ('mkdir "$BASE/policy"', "/var/log/shop", False),
+        ('mkdir "$LOGS/shop"', "/var/log/shop", True),
+        ('mkdir "/var/log/$NAME"', "/var/log/shop", True),
+        ('mkdir -p "$LOGS/old"', "/var/log/shop", True),
         ("shop --log /var/log/shop", "/var/log/shop", False),
     ],
 )

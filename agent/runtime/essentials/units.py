@@ -113,8 +113,7 @@ class StartEffects(NamedTuple):
     def may_create(self, directory: str) -> bool:
         """Return whether the start creates a directory, or one whose name is in a variable."""
         is_parent = any(path.startswith(f"{directory}/") for path in self.created)
-        has_variable = any("$" in command for command in _CREATES_DIRECTORY.findall(self.scripts))
-        return is_parent or has_variable or self.creates(directory)
+        return is_parent or _may_create_by_variable(self.scripts, directory) or self.creates(directory)
 
 
 def describe_unit(
@@ -169,7 +168,21 @@ def _may_create(scripts: str, directory: str) -> bool:
     commands = _CREATES_DIRECTORY.findall(scripts)
     is_log = directory.startswith("/var/log/")
     name = str(Path(*Path(directory).parts[:4])) if is_log else directory
-    return bool(commands) and (name in scripts or (is_log and any("$" in command for command in commands)))
+    return bool(commands) and (name in scripts or (is_log and _may_create_by_variable(scripts, name)))
+
+
+def _may_create_by_variable(scripts: str, directory: str) -> bool:
+    """Return whether a command creates a path with a variable, which may expand to `directory`.
+
+    `mkdir` without options creates only the last component of a path, so that component must fit.
+    """
+    for command in _CREATES_DIRECTORY.findall(scripts):
+        program, *words = command.split()
+        creates_parents = program != "mkdir" or any(word.startswith("-") for word in words)
+        names = [Path(word.strip("\"'")).name for word in words if "$" in word]
+        if any(creates_parents or "$" in name or name == Path(directory).name for name in names):
+            return True
+    return False
 
 
 def _find_local_images(properties: Properties, scripts: str) -> list[str]:
