@@ -122,7 +122,7 @@ class BlockedPorts:
 def _describe(name: HierarchyId, port: int, address: str, owner: NodeId) -> Finding:
     problem = message("shortfall-blocked", port=port, address=address, owner=owner)
     remedy = (
-        "admit the clients in the standby's firewall and security groups; if those filter only "
-        f"{owner} or this address, run `kage ready {name} --accept {PORTS}/{port}`"
+        "open the port in the standby's firewall and security groups; if clients would reach it after a move "
+        f"and only this probe is filtered, run `kage ready {name} --accept {PORTS}/{port}`"
     )
     return replace(own_finding(problem, remedy), code=CheckId.PORT_BLOCKED)

@@ -16,7 +16,7 @@ from agent.runtime.comparison.scope import Scope
 from agent.runtime.fingerprint import is_credential
 from agent.services.config_files import images, service, survey
 from agent.services.config_files.descriptions import summarize
-from agent.services.config_files.messages import Difference, FileRequest, FileState, Survey
+from agent.services.config_files.messages import Difference, FileReport, FileRequest, FileState, Survey
 from tests.runtime.test_comparison import create
 from tests.runtime.test_readiness import pair
 from tests.support.in_process_agent import ME, PEER
@@ -195,6 +195,20 @@ def test_walks_are_shared_between_scopes_but_exclusions_are_not(etc: Path, monke
     assert len(survey.take([], Scope([Path("/opt/other")]), walks).files) == read.call_count == 3
     assert set(survey.take([], Scope([etc / "one/b"]), walks).files) == {f"{etc}/one/a", f"{etc}/two/a"}
     assert read.call_count == 4, "only the directory with the exclusion is read again"
+
+
+@pytest.mark.parametrize(("on_standby", "is_noted"), [(None, False), (FileState(mode=0o600), True)])
+@on_loop
+async def test_search_does_not_repeat_that_a_needed_file_is_missing(tmp_path, on_standby, is_noted) -> None:
+    report = FileReport(surveyed=[Difference("/etc/shells", FileState(mode=0o644), on_standby)])
+    async with pair(tmp_path) as agents:
+        owner, standby = (service.ConfigFiles(agent.context, agent.readiness) for agent in agents)
+        standby.search._submit = AsyncMock(return_value=report)
+        (name,) = agents[0].node.context.machines
+        assert (await owner.search.find_notes({PEER: [name]}, 30))[PEER][name]
+        agents[1].readiness.essentials._check = AsyncMock(return_value=[("uses", Mock(path="/etc/shells"))])
+        await agents[1].readiness.essentials.check(agents[0].me, name, Mock(), is_fresh=True)
+        assert bool((await owner.search.find_notes({PEER: [name]}, 30))[PEER][name]) == is_noted
 
 
 @on_loop

@@ -135,6 +135,16 @@ def _explain_readiness(symptoms: Symptoms) -> None:
                 fault.add_consequence(statement)
             symptoms.claim_problems(fault, [problem])
             symptoms.claim_reasons(fault, view, Saying(id="unready", values={"node": node}).__eq__)
+            symptoms.claim_problems(fault, _find_repeated_holds(symptoms, view, node))
+
+
+def _find_repeated_holds(symptoms: Symptoms, view: HierarchyView, node: str) -> list[Problem]:
+    """Return the conditions about held settings that a standby also reports as a shortfall."""
+    return [
+        problem
+        for problem in symptoms.find_conditions("settings-held")
+        if problem.condition and problem.condition.text in view.nodes[node].shortfalls
+    ]
 
 
 def _explain_rejections(symptoms: Symptoms) -> None:

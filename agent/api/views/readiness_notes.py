@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -14,6 +14,7 @@ from agent.api.reports import ReadyView, ShortfallView, StandbyView, StatusRepor
 from agent.api.views.readiness import note_view
 from agent.core.ids import NodeId
 from agent.executor.port_checks import describe_standby_ports
+from agent.runtime.comparison.scope import PORTS, Scope
 from agent.services.config_files.search import FileSearch
 from agent.system.readiness_checks import CheckId
 
@@ -32,7 +33,7 @@ async def with_searched_notes(
             if view.owner is not None and standby.looked_time is not None:
                 hierarchies[NodeId(standby.node)].append(view.hierarchy)
     on_ports, on_files = await asyncio.gather(
-        _probe_ports(views, status, budget_s), files.find_notes(hierarchies, budget_s)
+        _probe_ports(views, status, files.scope_of, budget_s), files.find_notes(hierarchies, budget_s)
     )
 
     def extend(name: str, standby: StandbyView) -> StandbyView:
@@ -51,7 +52,9 @@ def _with_notes(standby: StandbyView, notes: Sequence[ShortfallView]) -> Standby
     return replace(standby, remarks=remarks, notes=[*standby.notes, *notes])
 
 
-async def _probe_ports(views: Sequence[ReadyView], status: StatusReport, budget_s: float) -> _Notes:
+async def _probe_ports(
+    views: Sequence[ReadyView], status: StatusReport, scope_of: Callable[[str], Scope], budget_s: float
+) -> _Notes:
     notes = dict[tuple[str, str], list[str]]()
     pairs = [(view, standby) for view in views for standby in view.standbys]
     with suppress(TimeoutError):
@@ -60,12 +63,18 @@ async def _probe_ports(views: Sequence[ReadyView], status: StatusReport, budget_
                 unprobed = f"the ports of {standby.node} were not probed in time"
                 notes[view.hierarchy, standby.node] = [unprobed]
             for view, standby in pairs:
-                notes[view.hierarchy, standby.node] = await find_port_notes(status, view, standby)
+                scope = scope_of(view.hierarchy)
+                notes[view.hierarchy, standby.node] = await find_port_notes(status, view, standby, scope)
     return notes
 
 
-async def find_port_notes(status: StatusReport, view: ReadyView, standby: StandbyView) -> list[str]:
-    """Return a note for each port of the service that is filtered or in use at the standby's own address."""
+async def find_port_notes(
+    status: StatusReport, view: ReadyView, standby: StandbyView, scope: Scope | None = None
+) -> list[str]:
+    """Return a note for each port of the service that is filtered or in use at the standby's own address.
+
+    A port that `scope` accepts is not probed.
+    """
     if any(found.check == CheckId.PORT_BLOCKED for found in standby.shortfalls):
         return []
     hierarchy = find_hierarchy(status, view.hierarchy)
@@ -87,6 +96,8 @@ async def find_port_notes(status: StatusReport, view: ReadyView, standby: Standb
     pair = {node: addresses[node] for node in (owner, standby.node)}
     notes = list[str]()
     for port, tag in sorted(tags.items()):
+        if scope is not None and scope.accepts(f"{PORTS}/{port}"):
+            continue
         probes = describe_standby_ports(
             pair, owner, port, PORT_TIMEOUT_S, may_listen=is_reported or tag in balancers
         )

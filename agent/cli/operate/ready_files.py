@@ -227,7 +227,10 @@ def _accept(options: Namespace, client: AgentClient, hierarchy: HierarchyView) -
         for warning in describe_unmatched(added, differing):
             print_error(f"warning: {warning}", "`kage config edit` can remove the entry from `may_differ`")
     defaults = {"dry_run": False, "timeout": None}
-    return apply_config_text(Namespace(**defaults | vars(options)), text, digest_of(before))
+    code = apply_config_text(Namespace(**defaults | vars(options)), text, digest_of(before))
+    if code == exits.OK and added and not options.json:
+        print_line(f"Added {', '.join(added)} to `may_differ` of {name}. `kage config edit` can undo that.")
+    return code
 
 
 def _row(file: StandbyFile) -> dict[str, str]:

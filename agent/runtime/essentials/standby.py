@@ -107,9 +107,15 @@ class EssentialsCheck:
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_CHECKS)
         # The differing files of each directory, with both total digests and whether the owner has each file.
         self._differing = dict[str, tuple[tuple[str, str], dict[str, bool]]]()
+        self.reported_paths = dict[str, set[str]]()  # the paths in each hierarchy's latest findings
 
     async def check(self, owner: NodeId, name: HierarchyId, needs: OwnerNeeds, *, is_fresh: bool) -> _Found:
         """Return the findings by subject. `needs` has the items that the comparison of files has covered."""
+        found = await self._check(owner, name, needs, is_fresh=is_fresh)
+        self.reported_paths[name] = {finding.path for _, finding in found}
+        return found
+
+    async def _check(self, owner: NodeId, name: HierarchyId, needs: OwnerNeeds, *, is_fresh: bool) -> _Found:
         peer = self._node.state.peers.get(owner)
         if peer is None or peer.vocabulary < ESSENTIALS_VERSION or not self._host.has_essentials(name):
             return []

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from agent.services.config_files.messages import Difference, FileReport, FileState
@@ -12,12 +12,19 @@ MAX_FILE_NOTES = 10
 MAX_NOTES_PER_DIRECTORY = 2
 
 
-def describe_report(hierarchy: str, report: FileReport) -> list[str]:
-    """Return a note for each difference in the application's configuration that the readiness check omits."""
-    files, surveyed = (
-        [item for item in found if not (item.is_checked and differs_inside(item))]
-        for found in (report.differences, report.surveyed)
-    )
+def describe_report(hierarchy: str, report: FileReport, reported: Collection[str] = ()) -> list[str]:
+    """Return a note for each difference in the application's configuration that the readiness check omits.
+
+    `reported` has the paths that the check has found to be needed, whose absence is therefore no news.
+    """
+
+    def is_new(item: Difference) -> bool:
+        if item.on_standby is None and item.path in reported:
+            return False
+        return not (item.is_checked and differs_inside(item))
+
+    files = list(filter(is_new, report.differences))
+    surveyed = list(filter(is_new, report.surveyed))
     sentences, unnamed = summarize(surveyed, MAX_FILE_NOTES)
     notes = [*report.notes, *map(describe_difference, files[:MAX_FILE_NOTES]), *sentences]
     if files or surveyed:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -93,10 +93,12 @@ class FileSearch:
         scope_of: Callable[[str], Scope],
         submit: Callable[[NodeId, FileRequest], Awaitable[FileReport]],
         build_manifest: Callable[[str], Awaitable[Manifest]],
+        list_reported: Callable[[str], Collection[str]] = lambda _name: (),  # see `describe_report`
     ) -> None:
         self._context = context
         self._surveyor = surveyor
-        self._scope_of = scope_of
+        self.scope_of = scope_of
+        self._list_reported = list_reported
         self._submit = submit
         self._build_manifest = build_manifest
         context.rpc.register(SEARCH, self._handle_search_request)
@@ -120,7 +122,7 @@ class FileSearch:
         search = _current.get()
         if search is None or self._context.cluster.protocol_version(owner) < SEARCH_VERSION:
             return await self._context.rpc.call(owner, whole, name)
-        key = owner, survey.exclusions_of(survey.ETC, self._scope_of(name))
+        key = owner, survey.exclusions_of(survey.ETC, self.scope_of(name))
         request = SharedManifestRequest(search.search_id, name, has_etc=key in search.received)
         reply = await self._context.rpc.call(owner, GET_SHARED_MANIFEST, request)
         if reply.etc is not None:
@@ -147,9 +149,9 @@ class FileSearch:
         with suppress(TimeoutError):
             async with asyncio.timeout(request.budget_s):
                 for name in request.hierarchies:
-                    notes[name] = describe_report(
-                        name, await self._submit(node, FileRequest("compare", name))
-                    )
+                    report = await self._submit(node, FileRequest("compare", name))
+                    reported = self._list_reported(name) if node == self._context.me else ()
+                    notes[name] = describe_report(name, report, reported)
         return notes
 
     async def _handle_search_request(self, request: SearchRequest) -> dict[str, list[str]]:
@@ -165,7 +167,7 @@ class FileSearch:
             manifest = await self._build_manifest(request.hierarchy)
             if (whole := manifest.survey) is None:
                 return SharedManifest(manifest)
-            etc = await self._surveyor.take((), self._scope_of(request.hierarchy))
+            etc = await self._surveyor.take((), self.scope_of(request.hierarchy))
         rest = {path: state for path, state in whole.files.items() if etc.files.get(path) != state}
         manifest = replace(manifest, survey=replace(whole, files=rest))
         return SharedManifest(manifest, None if request.has_etc else etc)

@@ -79,6 +79,7 @@ class ConfigFiles:
             scope_of=readiness.scope,
             submit=self.submit,
             build_manifest=self._handle_manifest_request,
+            list_reported=lambda name: readiness.essentials.reported_paths.get(name, ()),
         )
         # The result of the latest comparison, with the owner and the configuration for which it is valid.
         self._compared = dict[str, tuple[tuple[NodeId, str], list[Difference]]]()

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from agent.core.effects import Kind
 from agent.core.phrases import message
 from agent.executor.check_runner import own_finding
 from agent.runtime.comparison.differences import DifferenceFinder
@@ -55,6 +56,19 @@ def test_older_settings_page_after_a_quarter_of_an_hour_and_hide_no_other_fault(
     assert "kage ready app" in pager.messages[0].left
     assert "its standby is not ready" in other
     assert "standby/1 resolved: The standby of app has the owner's settings again" in resolution
+
+
+@pytest.mark.parametrize("is_shortfall", [True, False])
+def test_status_names_held_settings_once(pager, differ, is_shortfall):
+    async def scenario(cluster):
+        await differ(cluster, CheckId.NOT_FOLLOWED)
+        text = message("shortfall-contents", item="/etc/0" if is_shortfall else "/etc/held", owner="a")
+        cluster["b"].agent.conditions.set(Kind.SETTINGS_HELD, "app", text, hierarchy="app")
+        await asyncio.sleep(10)
+        output = (await cluster["a"].kage("status")).stdout
+        assert (output.count("/etc/0 "), output.count("/etc/held ")) == (1, 0 if is_shortfall else 1)
+
+    run(scenario)
 
 
 def test_settings_that_differ_briefly_page_nobody_and_delay_no_page_for_a_lost_standby(pager, differ):

@@ -47,7 +47,8 @@ def test_accept_stores_any_entry_but_warns_if_it_matches_nothing(
     monkeypatch.setattr("agent.cli.setup.config.apply_config_text", apply)
     assert main(["ready", "--accept", f"{tmp_path}/{entry}"]) == 0
     assert f'"{tmp_path}/{entry}"' in apply.call_args.args[1]
-    errors = capsys.readouterr().err
+    output, errors = capsys.readouterr()
+    assert f"Added {tmp_path}/{entry} to `may_differ` of groupware" in output
     assert warning in errors if warning else not errors
 
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
@@ -15,6 +16,7 @@ from agent.api.views.readiness import ready_view
 from agent.api.views.readiness_notes import find_port_notes
 from agent.cli.show.ready import ready_page
 from agent.core.ids import NodeId
+from agent.runtime.comparison.scope import Scope
 from agent.runtime.readiness import Shortfall, StandbyCheck
 from agent.system.service_view import ServiceView
 from tests.api.example_reports import hierarchy, status
@@ -140,3 +142,6 @@ def test_filtered_or_occupied_port_of_a_standby_is_a_note(monkeypatch, probe, er
     report = status(replace(hierarchy(), client_paths=[path]))
     notes = asyncio.run(find_port_notes(report, view, view.standbys[0]))
     assert all(note.startswith(start) for note, start in zip(notes, expected, strict=True))
+    for port, remaining in ((80, []), (8, notes)):
+        scope = Scope([Path(f"/dev/tcp/{port}")])
+        assert asyncio.run(find_port_notes(report, view, view.standbys[0], scope)) == remaining
