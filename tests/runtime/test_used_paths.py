@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
+from zipfile import ZipFile
 
 import pytest
 
@@ -188,6 +189,28 @@ async def test_file_of_the_units_user_is_state_unless_it_is_an_archive(
         pair.standby.write(name, on_standby)
     pair.observe(name)
     assert await pair.list_checks() == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "member", "trailer", "expected"),
+    [
+        ("plugins.zip", "plugin/main.py", b"", "used-file"),
+        ("git.hpi", "WEB-INF/lib/git.jar", b"", "used-file"),
+        ("export.zip", "orders.csv", b"", "(unreplicated)"),
+        ("blobs", "plugin/main.py", b"next record", "(unreplicated)"),
+    ],
+)
+@on_loop
+async def test_archive_of_code_is_recognized_by_its_members(
+    pair, monkeypatch, name, member, trailer, expected
+):
+    monkeypatch.setattr(used_owner, "find_owner_names", lambda _status: ("app", "app"))
+    with (pair.owner.tree / name).open("wb") as file:
+        with ZipFile(file, "w") as archive:
+            archive.writestr(member, "x" * 100_000)
+        file.write(trailer)
+    pair.observe(name)
+    assert await pair.list_checks() == [expected]
 
 
 @on_loop

@@ -28,6 +28,10 @@ MAX_CACHED_TREES = 256
 _CODE = re.compile(
     r".*\.(py|php|inc|rb|erb|p[lm]|[cm]?js|tsx|lua|sh|cgi|[jwe]ar|class|jsp|dll|beam|so[.\d]*)"
 )
+_ZIP_ENTRY = re.compile(
+    rb"PK\x01\x02.{24}(..).{16}", re.DOTALL
+)  # The group is the length of the name behind it.
+_ZIP_TAIL_BYTES = 64 * 1024
 _PAGES = re.compile(r".*\.(html?|css|tpl|twig|j2|jinja2?)")
 # A health check need not request a page, so an observation may miss the directories with these roles.
 _SERVED = re.compile(
@@ -52,6 +56,20 @@ class CodeTree(msgspec.Struct, frozen=True):
 def is_code(path: str) -> bool:
     """Return whether a file's name marks it as a script or a library."""
     return bool(_CODE.fullmatch(path))
+
+
+def holds_code(path: str) -> bool:
+    """Return whether a file is a ZIP archive with code among its last entries. May raise OSError."""
+    with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)) as file:
+        file.seek(max(os.fstat(file.fileno()).st_size - _ZIP_TAIL_BYTES, 0))
+        tail = file.read(_ZIP_TAIL_BYTES)
+    names = (
+        tail[entry.end() : entry.end() + int.from_bytes(entry[1], "little")]
+        for entry in _ZIP_ENTRY.finditer(tail)
+    )
+    # A database may store an archive, but does not end like one.
+    is_zip = tail[-22:].startswith(b"PK\x05\x06")
+    return is_zip and any(is_code(name.decode(errors="replace")) for name in names)
 
 
 def find_served_directories(settings: Iterable[str]) -> list[Path]:

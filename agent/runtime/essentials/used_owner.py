@@ -8,6 +8,7 @@ Invariants:
 from __future__ import annotations
 
 import re
+import stat
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -21,6 +22,7 @@ from agent.runtime.comparison.file_facts import MAX_HEAD_BYTES, Detail, find_own
 from agent.runtime.comparison.packages import PackageDatabase
 from agent.runtime.comparison.scope import is_distributed
 from agent.runtime.comparison.usage import is_archive
+from agent.runtime.essentials.code import holds_code
 from agent.runtime.essentials.faults import Fault, FileUse, Permissions
 from agent.runtime.essentials.holdings import Holdings
 from agent.runtime.essentials.observations import Observation, load_observation
@@ -60,6 +62,7 @@ class OwnerFile(msgspec.Struct, frozen=True, kw_only=True):
     is_usable: bool  # The file is not empty, and the units can read it.
     digest: str = ""
     package: str = ""
+    holds_code: bool = False  # The file is an archive of code, whatever its name.
 
 
 class OwnerFacts(msgspec.Struct, frozen=True, kw_only=True):
@@ -170,6 +173,7 @@ def _examine_files(uses: Sequence[FileUse], compared: Collection[str]) -> dict[s
                 user="" if status.st_uid in DYNAMIC_IDS else find_owner_names(status)[0],
                 is_usable=fault is None,
                 digest=compute_digest(use.path) if use.path in compared else "",
+                holds_code=stat.S_ISREG(status.st_mode) and holds_code(use.path),
             )
     return files
 

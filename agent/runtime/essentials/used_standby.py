@@ -154,8 +154,9 @@ class UsedPathsCheck:
                 continue
             if upgraded.get(file.package) and (fault is Fault.EMPTY or path not in listed):
                 continue
-            is_state = path in suspects.written or (file.user in users and not is_archive(path))
-            if is_state or (fault is None and not is_archive(path)):
+            is_code = file.holds_code or is_archive(path)
+            is_state = path in suspects.written or (file.user in users and not is_code)
+            if is_state or (fault is None and not is_code):
                 state.append(path)
                 continue
             remedy = self._suggest(subject, path, fault, ours=listed.get(path, ""), theirs=file.package)
@@ -164,7 +165,7 @@ class UsedPathsCheck:
             else:
                 problem = _describe(path, name_fault(fault, ", ".join(suspects.readers)))
             # A file of the host, such as /etc/environment, may rightly be empty.
-            is_note = fault is Fault.EMPTY and not (is_distributed(path) or is_archive(path))
+            is_note = fault is Fault.EMPTY and not (is_distributed(path) or is_code)
             findings.append(
                 replace(own_finding(problem, remedy, path=path), code=CheckId.USED_FILE, note=is_note)
             )
