@@ -7,10 +7,10 @@ from argparse import Namespace
 from msgspec.structs import replace
 
 from agent.api.analysis.lookup import require_hierarchy
-from agent.api.analysis.standby import describe_no_standby
+from agent.api.analysis.standby import describe_no_standby, ranked_standbys
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
-from agent.api.reports import PlannedHierarchy, PlanReport, PlanWanted
+from agent.api.reports import PlannedHierarchy, PlanReport, PlanWanted, StandbyView
 from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.api.reports.plans import ENDLESS_MS
 from agent.cli import exits
@@ -19,6 +19,7 @@ from agent.cli.setup.config import read_overrides, read_validated_text
 from agent.cli.show.timeline import bar_chart
 from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
 from agent.cli.ui.terminal import print_error, print_json
+from agent.system.readiness_checks import SETTINGS_CHECKS, CheckId
 
 INDEFINITE_OUTAGE = "out of service until an operator intervenes"
 
@@ -43,10 +44,25 @@ def show_switchover_plan(options: Namespace) -> int:
     if (best := best_standby(status, name)) is None:
         raise ApiError(f"no standby is eligible to take over {name}", f"`kage ready {name}` shows why")
     ready, standbys = find_ready_standby(client, name)
+    following = {standby.node for standby in standbys if _awaits_settings(standby)}
+    ready = ready or next((node for node in ranked_standbys(status, hierarchy) if node in following), None)
     report = client.plan(PlanWanted(event=options.event, name=str(options.name), node=ready or best))
     if ready is None and not report.unready_target:
-        report = replace(report, unready_target=describe_no_standby(hierarchy, standbys))
+        refusal = describe_no_standby(hierarchy, standbys)
+        stated = [
+            found.problem for standby in standbys for found in standby.shortfalls if found.problem in refusal
+        ]
+        remarks = [remark for remark in report.remarks if not any(problem in remark for problem in stated)]
+        report = replace(report, unready_target=refusal, remarks=remarks)
     return _show(options, report)
+
+
+def _awaits_settings(standby: StandbyView) -> bool:
+    """Return whether a standby lacks only settings that are about to follow. A switchover waits for those."""
+    return bool(standby.shortfalls) and all(
+        found.check in {*SETTINGS_CHECKS, CheckId.FILE_DIFFERS} and not found.needs_operator
+        for found in standby.shortfalls
+    )
 
 
 def show_config_plan(options: Namespace) -> int:
