@@ -165,6 +165,7 @@ class Readiness:
             may_differ=may_differ,
             uses=uses,
             check_soon=self.check_soon,
+            has_0_7_defaults=has_0_7_defaults,
         )
         self.needs = application.needs
         self.differences = application.differences

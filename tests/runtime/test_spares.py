@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from agent.runtime.comparison.differences import DifferenceFinder
-from agent.runtime.comparison.needs import OwnerNeeds
+from agent.runtime.comparison.needs import NeedsCollector, OwnerNeeds
 from agent.runtime.comparison.scope import Scope
 from agent.runtime.comparison.spares import find_agreed_spares, find_copies, find_spares
 from agent.runtime.fingerprint import HostFacts
@@ -46,6 +46,22 @@ def test_copy_with_any_suffix_is_spare(tmp_path, suffix):
 def test_copy_that_the_settings_select_is_not_spare(tmp_path, line):
     paths = write(tmp_path, {"app.conf": line, "sites/shop": "", "sites/shop.1": "", "app.conf.1": ""})
     assert list(find_spares(paths, [], ())) == paths[-1:]
+
+
+@pytest.mark.parametrize(
+    ("line", "copy", "is_spare"),
+    [
+        ("include sites/*;", "sites/.shop.un~", True),
+        ("include sites/.*;", "sites/.shop.un~", False),
+        (" * or include this file in another one.", "app.conf.bak", True),
+        ("/* Nothing to include */", "app.conf.bak", True),
+        ("http { include *; }", "app.conf.bak", False),
+        ('{"includes": ["*.inc", "*"]}', "app.conf.bak", False),
+    ],
+)
+def test_wildcard_selects_no_hidden_file_and_a_bare_one_needs_a_directive(tmp_path, line, copy, is_spare):
+    paths = write(tmp_path, {"app.conf": line, "sites/shop": "", copy: ""})
+    assert list(find_spares(paths, [], ())) == paths[-1:] * is_spare
 
 
 def test_selection_extends_through_links_and_selected_copies(tmp_path):
@@ -85,12 +101,19 @@ def test_arbitrary_settings_neither_fail_nor_hide_a_named_file(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("copy", "is_problem"),
-    [("app.conf.20270103", False), ("app.conf.bak", False), ("on/site.1", True), ("on/site.bak", True)],
+    ("copy", "is_new", "is_problem"),
+    [
+        ("app.conf.20270103", True, False),
+        ("app.conf.bak", True, False),
+        ("on/site.1", True, True),
+        ("on/site.bak", True, True),
+        ("on/site.1", False, True),
+        ("on/site.bak", False, False),  # Release 0.6.0 has promised never to compare a backup.
+    ],
 )
 @pytest.mark.parametrize("holder", ["owner", "standby"])
 @on_loop
-async def test_copy_on_one_node_is_a_note_unless_it_is_included(tmp_path, holder, copy, is_problem):
+async def test_copy_on_one_node_is_a_note_unless_it_is_included(tmp_path, holder, copy, is_new, is_problem):
     trees = [tmp_path / "**"]
     facts = HostFacts(AsyncMock())
     write(tmp_path, {"app.conf": "include on/*;", "on/site": ""})
@@ -103,7 +126,7 @@ async def test_copy_on_one_node_is_a_note_unless_it_is_included(tmp_path, holder
     assert not any(path.endswith(".bak") for path in files)  # A standby of 0.6.0 would report it as missing.
     needs = OwnerNeeds([], {}, 0, files, copies=find_copies(files, trees, (), Scope()))
     become("standby")
-    collector = Mock(trees=lambda _: trees, scope=lambda _: Scope())
+    collector = Mock(trees=lambda _: trees, scope=lambda _: Scope(), requires_backups=lambda _: is_new)
     collector.find_copies = AsyncMock(
         side_effect=lambda _, ours, _named: find_copies(ours, trees, (), Scope())
     )
@@ -113,3 +136,24 @@ async def test_copy_on_one_node_is_a_note_unless_it_is_included(tmp_path, holder
     ((_, finding),) = await finder.compare("a", "app", needs, {})
     assert copy in finding.problem
     assert finding.note != is_problem
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+@on_loop
+async def test_included_backup_is_listed_for_a_copy_only_in_a_new_hierarchy(tmp_path, is_new):
+    *files, backup = write(tmp_path, {"app.conf": "include on/*;", "on/site": "", "on/site.bak": ""})
+    collector = NeedsCollector(
+        Mock(),
+        dict,
+        lambda _: [tmp_path / "**"],
+        facts=Mock(),
+        verifier=Mock(),
+        rpc=Mock(),
+        unverified_paths=lambda _: (),
+        may_differ=lambda _: (),
+        uses=lambda _: (),
+        requires_backups=lambda _: is_new,
+    )
+    collector.scope = lambda _: Scope()
+    await collector.find_copies("app", files, ())
+    assert collector.read_backups("app") == [backup] * is_new

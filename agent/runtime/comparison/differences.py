@@ -164,7 +164,7 @@ class DifferenceFinder:
     ) -> tuple[list[tuple[Fingerprint, str]], list[Finding]]:
         """Return both fingerprints of each differing file in the compared directories. May raise OSError.
 
-        The spare copies that differ are returned separately, as a note.
+        The copies that may differ are returned separately, as notes.
         """
         if (theirs := needs.tree_files) is None:
             return [], []
@@ -190,12 +190,17 @@ class DifferenceFinder:
             for path in differing
             if all(path in copies.spares for files, copies in sides if path in files)
         }
+        notes = [_describe_spares(sorted(spares), owner)] if spares else []
+        backups = set[str]()
+        if not self._needs.requires_backups(name):
+            backups = {path for _, copies in sides for path in copies.backups if path in differing} - spares
+            notes += [_describe_backups(sorted(backups), owner)] if backups else []
         mismatches = [
             (Fingerprint(COMPARE, "file", path, theirs.get(path, ABSENT)), ours.get(path, ABSENT))
             for path in differing
-            if path not in spares
+            if path not in spares and path not in backups
         ]
-        return mismatches, [_describe_spares(sorted(spares), owner)] if spares else []
+        return mismatches, notes
 
     async def _classify(
         self,
@@ -244,17 +249,29 @@ class DifferenceFinder:
                 remedy = describe_commands(change, name, paths, owner=owner, standby=standby)
                 held = self.held.get(name)
                 activation = describe_activation(held.reason, owner) if held else ""
-                if held and activation and not set(paths).isdisjoint(held.paths):
-                    remedy = f"{activation}; otherwise, {remedy}"
+                if held and not set(paths).isdisjoint(held.paths):
+                    # A held set has a remedy of its own if a plain copy would break this standby.
+                    remedy = held.remedy or (f"{activation}; otherwise, {remedy}" if activation else remedy)
                 return replace(finding, problem=in_english(phrase), phrase=phrase, remedy=remedy)
         return finding
 
 
 def _describe_spares(paths: Sequence[str], owner: NodeId) -> Finding:
-    more = f" and {len(paths) - MAX_NAMED_SPARES} more" if len(paths) > MAX_NAMED_SPARES else ""
-    names = ", ".join(paths[:MAX_NAMED_SPARES])
-    problem = f"spare copies that no setting includes differ between this standby and {owner}: {names}{more}"
+    names = _list_copies(paths)
+    problem = f"spare copies that no setting includes differ between this standby and {owner}: {names}"
     return Finding(problem, "list a file in `compare` by name if the application reads it", note=True)
+
+
+def _describe_backups(paths: Sequence[str], owner: NodeId) -> Finding:
+    names = _list_copies(paths)
+    problem = f"backups that the settings include differ between this standby and {owner}: {names}"
+    remedy = "move a backup elsewhere, or list it in `compare` by name if the application should read it"
+    return Finding(problem, remedy, note=True)
+
+
+def _list_copies(paths: Sequence[str]) -> str:
+    more = f" and {len(paths) - MAX_NAMED_SPARES} more" if len(paths) > MAX_NAMED_SPARES else ""
+    return ", ".join(paths[:MAX_NAMED_SPARES]) + more
 
 
 def _find_related(

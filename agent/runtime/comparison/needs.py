@@ -93,6 +93,7 @@ class NeedsCollector:
         unverified_paths: Callable[[HierarchyId], Sequence[Path]],
         may_differ: Callable[[HierarchyId], Sequence[Path]],
         uses: Callable[[HierarchyId], Sequence[Path]],
+        requires_backups: Callable[[HierarchyId], bool] = lambda _: False,
     ) -> None:
         self._node = node
         self._kits = kits
@@ -102,6 +103,8 @@ class NeedsCollector:
         self._unverified_paths = unverified_paths
         self._may_differ = may_differ
         self._uses = uses
+        # Returns whether a backup that the settings include must be the same. Release 0.6.0 compares none.
+        self.requires_backups = requires_backups
         self._disk = DiskRunner(DISK_TIMEOUT_S)
         self._deployments = dict[str, Deployment]()
         self._notes: Mapping[HierarchyId, Sequence[Finding]] = {}
@@ -135,12 +138,12 @@ class NeedsCollector:
         entries = [*self.trees(name), *map(Path, named)]
         scope = self.scope(name)
         copies = await self._disk.run(lambda: find_copies({*files, *named}, entries, agreed, scope))
-        self._read_backups[name] = sorted(copies.backups.keys() - copies.spares.keys())
+        self._read_backups[name] = copies.list_included_backups()
         return copies
 
     def read_backups(self, name: HierarchyId) -> list[str]:
-        """Return the files that the settings selected at the last check, although named like backups."""
-        return self._read_backups.get(name, [])
+        """Return the backups that the settings included at the last check, if they must be the same."""
+        return self._read_backups.get(name, []) if self.requires_backups(name) else []
 
     def set_notes(self, notes: Mapping[HierarchyId, Sequence[Finding]]) -> None:
         """Replace the notes about this owner's data, which every standby's check repeats."""

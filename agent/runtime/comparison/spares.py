@@ -31,6 +31,10 @@ class Copies(msgspec.Struct, frozen=True, omit_defaults=True):
     spares: dict[str, str] = {}  # the result of `find_spares`
     backups: dict[str, str] = {}  # the fingerprints of the files that a listing for 0.6.0 omits
 
+    def list_included_backups(self) -> list[str]:
+        """Return the files that the settings select, although they are named like backups."""
+        return sorted(self.backups.keys() - self.spares.keys())
+
 
 def find_copies(
     files: Collection[str], entries: Collection[Path], agreed: Collection[str], scope: Scope
@@ -124,17 +128,24 @@ def _find_selected(path: str, spares: Mapping[str, str]) -> list[str]:
 def _find_patterns(text: str, directory: PurePath) -> Iterator[str]:
     """Yield the glob patterns in the settings of `directory`. A relative one may have any base."""
     for line in filter(_WILDCARD.search, text.splitlines()):
-        for token in filter(_WILDCARD.search, _TOKEN.findall(line)):
+        directive = ""
+        for token in _TOKEN.findall(line):
+            if not _WILDCARD.search(token):
+                directive = token.lower()
+                continue
             parts = list[str]()
             for part in token.split("/"):
                 parts = [] if part in {".", ".."} or _VARIABLE.search(part) else [*parts, part]
             if any(part and not _WILDCARD.search(part) for part in parts[:-1]):
                 yield "/".join(parts)
-            elif parts and "include" in line.lower():  # Elsewhere, `*` and `*/*` rarely stand for files.
+            elif parts and all(parts) and "include" in directive:  # Elsewhere, `*` rarely stands for files.
                 yield str(directory.joinpath(*parts))
 
 
 def _matches(path: PurePath, pattern: str) -> bool:
+    """Return whether a pattern selects a file. As in glob(3), no wildcard matches a leading dot."""
+    if path.name.startswith(".") and not PurePath(pattern).name.startswith("."):
+        return False
     with suppress(ValueError, re.error):
         return path.match(pattern)
     return False
