@@ -117,6 +117,29 @@ def test_named_files_are_offered_and_only_a_links_target_or_a_file_of_a_director
     }
 
 
+@pytest.mark.parametrize("is_new", [False, True])
+@pytest.mark.parametrize(
+    "line", ["key = <FILE", "maps = regexp:FILE", "store=file://FILE", "<users>FILE</users>", "files: [FILE]"]
+)
+def test_file_that_is_named_behind_punctuation_counts_for_a_new_hierarchy(etc, line, is_new):
+    named = str(create(etc / "other/named"))
+    main = create(etc / "shop/main", f"{line.replace('FILE', named)}\nurl http://host:80{etc}/other/page")
+    found = coverage.survey(Sources([], [main], [], [], [], [] if is_new else None), Scope())
+    assert list(found.offered) == list(found.mentions[str(main)]) == [named] * is_new
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+def test_included_backup_follows_in_a_new_hierarchy_and_so_does_its_removal(etc, is_new):
+    create(etc / "shop/main", "include on/*;")
+    backup = create(etc / "shop/on/site.bak")
+    for name in ("on/site", "main.bak"):
+        create(etc / "shop" / name)
+    found = coverage.survey(Sources([], [etc / "shop/**"], [], [], [], [] if is_new else None), Scope())
+    assert [path for path in found.covered if path.endswith(".bak")] == [str(backup)] * is_new
+    backup.unlink()
+    assert found.select_deleted([str(backup)], Scope()) == [str(backup)] * is_new
+
+
 @pytest.mark.parametrize(
     ("author", "mode", "user", "text", "is_selected"),
     [

@@ -22,8 +22,17 @@ from typing import NamedTuple
 
 from agent.core.ids import Tag
 from agent.executor.data_placement import links_of
-from agent.runtime.comparison.scope import TREE, Scope, always_differs, is_distributed, is_host_wide, selects
+from agent.runtime.comparison.scope import (
+    TREE,
+    Scope,
+    always_differs,
+    is_backup,
+    is_distributed,
+    is_host_wide,
+    selects,
+)
 from agent.runtime.comparison.server_certificates import without_pem_blocks
+from agent.runtime.comparison.spares import find_copies
 from agent.runtime.fingerprint import is_credential
 from agent.services.config_files import disk
 from agent.services.config_files.follow.settings import is_setting, may_select
@@ -33,6 +42,8 @@ ETC = Path("/etc")
 MAX_INCLUDE_DEPTH = 4  # the length of a chain of settings that name each other
 _COMMENT = re.compile(rb"^[ \t]*[#;].*|[ \t]#.*", re.MULTILINE)
 _PATH = re.compile(r"""(?<![^\s"'=,(])(?:/[\w.@+-]+){2,}""")
+# This also finds a path behind any punctuation, as in `</etc/a/key`, `regexp:/etc/a/map` or `file:///etc/a/b`.
+_EMBEDDED_PATH = re.compile(r"(?:(?<![\w./*~})\]@+-])|(?<=://))(?:/[\w.@+-]+){2,}")
 _COMPILED = (".db", ".lmdb", ".cdb")  # The application reads a table that each host compiles from the file.
 # These directories of the host also hold files of single applications.
 _SHARED = re.compile(r"/etc/(letsencrypt|ssl|pki|default|sysconfig|systemd/system)/.*")
@@ -57,6 +68,11 @@ class Sources(NamedTuple):
     listings: Sequence[Path]  # the kits' glob patterns
     used: Sequence[Path]
     observed: Sequence[Path] | None = None  # the key `uses`, or None if only the files above may follow
+
+    @property
+    def has_0_7_defaults(self) -> bool:
+        """Return whether the hierarchy has opted in to more files than release 0.6.0 considers."""
+        return self.observed is not None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -157,6 +173,9 @@ def survey(sources: Sources, scope: Scope) -> Coverage:
     listed = [file for pattern in sources.listings for file in pattern.parent.glob(pattern.name)]
     named = set(scope.expand(sources.named))
     candidates = named.union(scope.expand([*sources.declared, *listed]))
+    if sources.has_0_7_defaults:
+        copies = find_copies(candidates, [*sources.named, *sources.declared], (), scope)
+        candidates.update(copies.list_included_backups())
     files = _stamp_all(path for path in candidates if not is_distributed(path))
     mentions = dict[str, Collection[str]]()
     for path in files:
@@ -168,7 +187,7 @@ def survey(sources: Sources, scope: Scope) -> Coverage:
             and _is_copyable(path, content)
             and _is_own(path, sources, is_pem=state.is_pem)
         ):
-            mentions[path] = find_paths(extract_settings(state, content))
+            mentions[path] = find_paths(extract_settings(state, content), embedded=sources.has_0_7_defaults)
     covered = set(mentions)
     offered = dict[str, bool]()
     if sources.observed is not None:
@@ -222,7 +241,7 @@ def _offer_settings(
             if is_setting(Path(path), scope, ETC):
                 state, content = disk.read_file(Path(path), scope)
                 if state and _is_copyable(path, content):
-                    mentions[path] = find_paths(extract_settings(state, content))
+                    mentions[path] = find_paths(extract_settings(state, content), embedded=True)
                     stamps.update(stamp)
                     offered[path] = selects(trees, path)
                     naming.append(path)
@@ -242,9 +261,13 @@ def extract_settings(state: FileState | None, content: bytes) -> bytes:
     return without_pem_blocks(content) if state and state.is_pem else content
 
 
-def find_paths(content: bytes) -> set[str]:
-    """Return the absolute paths that a configuration file names outside its comments."""
-    return {os.path.normpath(path) for path in _PATH.findall(without_comments(content))}
+def find_paths(content: bytes, *, embedded: bool = False) -> set[str]:
+    """Return the absolute paths that a configuration file names outside its comments.
+
+    With `embedded`, a path need not begin a word or a value.
+    """
+    pattern = _EMBEDDED_PATH if embedded else _PATH
+    return {os.path.normpath(path) for path in pattern.findall(without_comments(content))}
 
 
 def without_comments(content: bytes) -> str:
@@ -277,7 +300,7 @@ def _find_referenced(names: Iterable[str]) -> Iterator[Path]:
 
 def _is_own(path: str, sources: Sources, *, is_pem: bool = False) -> bool:
     """Return whether a file belongs to the application, and neither to the host nor to a package's code."""
-    if always_differs(path) or is_distributed(path):
+    if is_distributed(path) or (always_differs(path) and not (sources.has_0_7_defaults and is_backup(path))):
         return False
     declarations = (sources.listings, *(reader.entries for reader in sources.readers))
     if not is_host_wide(Path(path)) or any(selects(entries, path) for entries in declarations):

@@ -335,7 +335,7 @@ def _find_binding(
 def _find_missing(proof: Proof, paths: Sequence[str], scope: Scope) -> list[str]:
     """Return the paths that only the new versions name, and that this host neither has nor receives."""
     current = b"\n".join(disk.read_file(Path(path), scope)[1] for path in paths)
-    already_named = coverage.find_paths(current)
+    already_named = coverage.find_paths(current, embedded=True)
     return sorted(
         {
             required
