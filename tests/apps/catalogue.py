@@ -217,11 +217,12 @@ podman import /tmp/image.tar localhost/notes:1; podman save --output /mnt/disk/i
 )
 
 PSQL = "psql postgresql://app:secret@$HOST/app?connect_timeout=10 -XAtc"
+# The host may already have the package, with or without a database cluster.
+_CREATE_CLUSTER = f"""{OWN_CERTIFICATE}
+rm -rf /etc/postgresql/15 /var/lib/postgresql/15; pg_createcluster 15 main -- --no-sync"""
 POSTGRESQL = Application(
     packages=("postgresql", "postgresql-15"),
-    # The host may already have the package, with or without a database cluster.
-    setup=f"""{OWN_CERTIFICATE}
-rm -rf /etc/postgresql/15 /var/lib/postgresql/15; pg_createcluster 15 main -- --no-sync
+    setup=f"""{_CREATE_CLUSTER}
 pg_conftool set listen_addresses '*'
 echo host app app 10.0.0.0/8 scram-sha-256 >>/etc/postgresql/15/main/pg_hba.conf""",
     units=("postgresql@15-main",),
@@ -404,6 +405,53 @@ install -m 644 -o tomcat /mnt/disk/orders.war /var/lib/tomcat10/webapps""",
     read=_ORDERS,
 )
 
+# The function prints the result of a JSON-RPC request, and fails with the API's error.
+_ZABBIX_API = f"""auth=null
+call() {{
+    printf '{{"jsonrpc": "2.0", "id": 1, "method": "%s", "params": %s, "auth": %s}}' $1 "$2" $auth |
+        {CURL} --json @- http://$HOST/zabbix/api_jsonrpc.php |
+        jq --exit-status --null-input 'input | .result // error'
+}}
+auth=$(call user.login '{{"username": "Admin", "password": "zabbix"}}')
+"""
+# The API stores data without zabbix-server, so each write also has that server run a script.
+ZABBIX = Application(
+    packages=(
+        *("zabbix-server-pgsql", "zabbix-frontend-php", "php-pgsql", "apache2", "libapache2-mod-php"),
+        *("postgresql", "postgresql-15", "curl", "jq"),
+    ),
+    files={
+        "/etc/zabbix/zabbix.conf.php": """<?php
+$DB['TYPE'] = 'POSTGRESQL';
+$DB['SERVER'] = 'localhost';
+$DB['DATABASE'] = 'zabbix';
+$DB['USER'] = 'zabbix';
+$DB['PASSWORD'] = 'secret';
+$DB['DOUBLE_IEEE754'] = true;
+$ZBX_SERVER = 'localhost';
+$ZBX_SERVER_PORT = '10051';""",
+        # The server cannot finish its stop without the database.
+        "/etc/systemd/system/zabbix-server.service.d/database.conf": "[Unit]\n"
+        "After=postgresql@15-main.service",
+    },
+    setup=f"""{_CREATE_CLUSTER}
+echo DBPassword=secret >>/etc/zabbix/zabbix_server.conf
+chown root:www-data /etc/zabbix/zabbix.conf.php; chmod 640 /etc/zabbix/zabbix.conf.php
+a2enconf zabbix-frontend-php""",
+    units=("apache2", "zabbix-server", "postgresql@15-main"),
+    port=80,
+    check="http://:{port}/zabbix/index.php",
+    initialize=f"""systemctl stop zabbix-server; systemctl restart apache2
+runuser -u postgres -- psql -c "CREATE USER zabbix PASSWORD 'secret'" -c 'CREATE DATABASE zabbix OWNER zabbix'
+(cd /usr/share/zabbix-server-pgsql; zcat schema.sql.gz images.sql.gz data.sql.gz) |
+    runuser -u zabbix -- psql --quiet --single-transaction --set ON_ERROR_STOP=1 --file - zabbix
+HOST=127.0.0.1; {_ZABBIX_API}
+call script.update '{{"scriptid": 1, "command": "echo alive", "execute_on": 1}}'""",
+    write=f"""{_ZABBIX_API}call script.execute '{{"scriptid": 1, "hostid": 10084}}' | grep alive
+call hostgroup.create '{{"name": "'$VALUE'"}}'""",
+    read=f"""{_ZABBIX_API}call hostgroup.get '{{"output": ["name"], "search": {{"name": "value"}}}}'""",
+)
+
 APPLICATIONS = {
     "redis": REDIS,
     "nginx": NGINX,
@@ -422,4 +470,5 @@ APPLICATIONS = {
     "radicale": RADICALE,
     "shop": SHOP,
     "tomcat": TOMCAT,
+    "zabbix": ZABBIX,
 }
