@@ -215,9 +215,7 @@ async def test_mismatch_and_its_resolution_are_each_reported_once(
             for _ in range(2):
                 (shortfall,) = (await check_now(standby)).shortfalls
         assert shortfall.about == "db"
-        assert (
-            shortfall.problem == "the file /bin/true differs: it has other contents on this standby than on a"
-        )
+        assert shortfall.problem == "the file /bin/true differs from that on a"
         assert shortfall.remedy == "copy the file from the owner: scp -p a:/bin/true /bin/true"
         (event,) = notices_of_kind(standby, "standby-not-ready")
         assert event.notice.text == f"db: {shortfall.problem}"

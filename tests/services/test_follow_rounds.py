@@ -8,13 +8,14 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from agent.core.effects import Kind
 from agent.runtime import readiness_schedule
-from agent.runtime.comparison import needs
+from agent.runtime.comparison import differences, needs
 from agent.runtime.comparison.versions import Change
 from agent.services.config_files.follow import bindings, loads, proof
 from agent.services.config_files.follow.coverage import Reader
@@ -24,6 +25,7 @@ from agent.services.config_files.follow.staging import StagedSets
 from agent.services.config_files.follow.standby import SettingsFollower
 from agent.services.config_files.messages import FileRequest
 from agent.services.config_files.service import ConfigFiles
+from agent.system.readiness_checks import CheckId
 from tests.runtime.test_readiness import check_now, only_requested_checks, pair  # noqa: F401 (a fixture)
 from tests.support import in_process_agent
 from tests.support.in_process_agent import ME, NAME, PEER, notices_of_kind
@@ -177,11 +179,46 @@ async def test_set_with_the_owners_own_address_is_held_and_retried_rarely(start_
         for _ in range(3):
             await nodes.poll()
         assert (nodes.read("b")["main"], find_addresses.call_count) == ("1", 1)
-        assert "--accept" in (await nodes.findings())["not-followed"].remedy
+        for finding in (await nodes.findings()).values():
+            assert f"`kage ready app --accept {nodes.home}/app/main:SETTING`" in finding.remedy
+            assert "--copy" not in finding.remedy
         nodes.write("a", main="listen 80")
         nodes.started_at = time.time()
         await nodes.poll()
         assert (nodes.read("b")["main"], await nodes.findings()) == ("listen 80", {})
+
+
+@on_loop
+async def test_change_that_may_still_follow_asks_for_a_reload_before_a_copy(start_nodes):
+    async with start_nodes() as nodes:
+        nodes.write("a", main="2")
+        assert (await nodes.findings())["file-differs"].remedy.startswith("reload or restart")
+        nodes.follower._source_of = lambda _name: None  # This is the case during maintenance.
+        assert (await nodes.findings())["file-differs"].remedy.startswith("to keep the version of a")
+
+
+@on_loop
+async def test_held_setting_is_one_problem_that_names_its_file(start_nodes, monkeypatch):
+    mismatch = differences._mismatch
+    as_setting = Mock(side_effect=lambda *values: replace(mismatch(*values), code=CheckId.SETTINGS_DIFFER))
+    monkeypatch.setattr(differences, "_mismatch", as_setting)  # The files stand for those in /etc.
+    async with start_nodes() as nodes:
+        nodes.write("a", main="2")
+        await nodes.poll()
+        findings = await nodes.findings()
+        assert list(findings) == ["not-followed"]
+        assert f"{nodes.home}/app/main" in findings["not-followed"].remedy
+        nodes.write("a", old="a change that the last round has not seen")
+        assert list(await nodes.findings()) == ["not-followed", "changed-on-owner"]
+
+
+@on_loop
+async def test_change_of_the_standby_is_named_with_the_command_that_undoes_it(start_nodes):
+    async with start_nodes() as nodes:
+        nodes.write("b", main="2")
+        finding = (await nodes.findings())["file-differs"]
+        assert finding.problem.endswith("; it was changed on b")
+        assert finding.remedy.startswith(f"to undo that, run `kage ready app --copy {nodes.home}/app/main`")
 
 
 @pytest.mark.parametrize(("action", "kept"), [("overwrite", "owner's"), ("copy-back", "standby's")])
@@ -218,7 +255,7 @@ async def test_appended_ca_is_reported_until_it_is_copied_or_has_followed(start_
         assert await nodes.findings() == {}
         nodes.write("a", main=OLD_CA + NEW_CA)
         (finding,) = (await nodes.findings()).values()
-        assert f"run `kage ready {NAME} --copy {nodes.home}/app/main`" in finding.remedy
+        assert f"`kage ready {NAME} --copy {nodes.home}/app/main`" in finding.remedy
         if repair == "copy":
             (difference,) = (await nodes.files.submit(PEER, FileRequest("compare", NAME))).differences
             assert not (await nodes.files.submit(PEER, FileRequest("copy", NAME, difference))).error

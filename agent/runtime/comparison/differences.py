@@ -7,7 +7,7 @@ Invariants:
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
 from typing import NamedTuple
@@ -24,6 +24,7 @@ from agent.runtime.comparison.directions import (
     describe_cause,
     describe_commands,
     describe_copy,
+    describe_undo,
 )
 from agent.runtime.comparison.file_rules import CONTENTS, VALID_UNTIL
 from agent.runtime.comparison.history import FileHistory
@@ -86,6 +87,8 @@ class DifferenceFinder:
         self._upgrades = upgrades
         self._history = history
         self.held = dict[HierarchyId, Held]()  # The service behind the key `follow` maintains this.
+        # That service also replaces this function, which returns whether this node now follows the owner.
+        self.is_following: Callable[[HierarchyId], bool] = lambda _name: False
 
     async def compare(
         self, owner: NodeId, name: HierarchyId, needs: OwnerNeeds, arriving: Mapping[str, set[Part]]
@@ -232,8 +235,20 @@ class DifferenceFinder:
                 if fact.kind in _COPIED_KINDS:
                     causes = {path: changes[path] for path in paths[fact] if path in changes}
                     finding = self._add_cause(finding, owner, name, causes | _find_related(causes, groups))
+                    # The finding of `_describe_held` has the same effects, and the better remedy.
+                    if finding.code == CheckId.CHANGED_ON_OWNER and self._are_held(
+                        name, paths[fact], changes
+                    ):
+                        continue
                 found.append((fact.about, finding))
         return found
+
+    def _are_held(self, name: HierarchyId, paths: Sequence[str], changes: Mapping[str, Change]) -> bool:
+        """Return whether all of `paths` are changes of the owner that `follow` has held."""
+        held = self.held.get(name)
+        return held is not None and all(
+            path in held.paths and changes.get(path) is Change.OWNER for path in paths
+        )
 
     def _add_cause(
         self, finding: Finding, owner: NodeId, name: HierarchyId, causes: Mapping[str, Change]
@@ -246,14 +261,27 @@ class DifferenceFinder:
                 finding = replace(finding, code=check)
             if paths and (cause := describe_cause(change, owner, standby)):
                 phrase = message("shortfall-cause", problem=finding.phrase or finding.problem, cause=cause)
-                remedy = describe_commands(change, name, paths, owner=owner, standby=standby)
-                held = self.held.get(name)
-                activation = describe_activation(held.reason, owner) if held else ""
-                if held and not set(paths).isdisjoint(held.paths):
-                    # A held set has a remedy of its own if a plain copy would break this standby.
-                    remedy = held.remedy or (f"{activation}; otherwise, {remedy}" if activation else remedy)
+                remedy = self._choose_remedy(owner, name, change, paths) or finding.remedy
                 return replace(finding, problem=in_english(phrase), phrase=phrase, remedy=remedy)
         return finding
+
+    def _choose_remedy(self, owner: NodeId, name: HierarchyId, change: Change, paths: Sequence[str]) -> str:
+        """Return the remedy for files with the same change, or "" if no copy can undo it."""
+        if change is Change.STANDBY:
+            return "" if any(map(is_distributed, paths)) else describe_undo(name, paths)
+        commands = describe_commands(change, name, paths, owner=owner, standby=self._node.state.me)
+        held = self.held.get(name)
+        if held is not None and not set(paths).isdisjoint(held.paths):
+            activation = describe_activation(held.reason, owner)
+            # A held set has a remedy of its own if a plain copy would break this standby.
+            return held.remedy or (f"{activation}; otherwise, {commands}" if activation else commands)
+        if change is Change.OWNER and self.is_following(name):
+            command = describe_copy(name, paths, "")
+            return (
+                f"reload or restart the application on {owner} unless you have, and wait for the change to "
+                f"follow; only if the files are known to work, copy them with `{command}`"
+            )
+        return commands
 
 
 def _describe_spares(paths: Sequence[str], owner: NodeId) -> Finding:

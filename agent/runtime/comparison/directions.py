@@ -10,12 +10,14 @@ from agent.system.text import shell_word
 
 
 def describe_cause(change: Change, owner: str, standby: str) -> Phrase | None:
-    """Return the cause of a difference, or None unless an owner is known to have changed the file."""
+    """Return the cause of a difference, or None unless the node that has changed the file is known."""
     match change:
         case Change.OWNER:
             return message("changed-on-owner")
         case Change.FORMER_OWNER:
             return message("changed-on-former-owner", node=standby)
+        case Change.STANDBY:
+            return message("changed-on-standby", node=standby)
         case Change.CONFLICT:
             return message("changed-on-both", owner=owner, node=standby)
         case _:
@@ -33,6 +35,11 @@ def describe_commands(
     if change is Change.FORMER_OWNER:
         return f"{keep_standbys}; {keep_owners}"
     return f"{keep_owners}; {keep_standbys}"
+
+
+def describe_undo(hierarchy: str, paths: Sequence[str]) -> str:
+    """Return the remedy for files that were changed on a standby, where the application has not run them."""
+    return f"to undo that, run `{describe_copy(hierarchy, paths, '')}`; to keep the difference, use --accept"
 
 
 def describe_activation(held: Phrase, owner: str) -> str:

@@ -48,6 +48,7 @@ from agent.services.config_files.follow.settings import is_setting
 from agent.services.config_files.follow.staging import StagedSets, list_paths
 from agent.services.config_files.messages import FileContent
 from agent.system.blocking import DiskRunner
+from agent.system.text import shell_word
 from recovery_kits.contract import CommandFailed
 
 POLL_INTERVAL_S = 10.0
@@ -58,10 +59,6 @@ BACK_OFF_INTERVAL_S = 40.0
 UNPROVED_GRACE_S = 600.0  # An operator may take this long between an edit and the reload without a warning.
 DISK_TIMEOUT_S = 10.0
 MAX_SET_BYTES = 16 << 20
-_OWN_ADDRESS = "listen on all addresses, or give the standby its own line and use `--accept FILE:SETTING`"
-_OWNERS_ADDRESS = (
-    "use an address that moves, or give the standby its own line and use `--accept FILE:SETTING`"
-)
 _OWNERS_NAME = "add the name to /etc/hosts on the standby, or remove it from that of the owner if DNS has it"
 _ERRORS = (CommandFailed, OSError, ValueError)
 
@@ -100,6 +97,7 @@ class SettingsFollower:
         self._awaiting_check = set[HierarchyId]()
         self._requests = dict[HierarchyId, asyncio.Event]()  # Each is set after the hierarchy's next round.
         self._wake = asyncio.Event()
+        readiness.differences.is_following = lambda name: self._source_of(name) is not None
         context.rpc.register(CATCH_UP, self._handle_catch_up)
 
     async def run(self) -> None:
@@ -233,7 +231,7 @@ class SettingsFollower:
         scope = self._files.scope(name)
         hierarchies = self._context.config.cluster.hierarchies
         managed = bindings.list_managed(hierarchies) if proof.addresses or proof.own_words else set[str]()
-        if obstacle := await self._disk.run(lambda: _find_binding(sources, proof, managed, scope)):
+        if obstacle := await self._disk.run(lambda: _find_binding(sources, proof, managed, scope, name=name)):
             return obstacle
 
         def may_commit() -> bool:
@@ -319,17 +317,31 @@ def _select_replaceable(paths: Sequence[str], scope: Scope) -> list[str]:
 
 
 def _find_binding(
-    sources: Mapping[str, FileContent], proof: Proof, managed: Collection[str], scope: Scope
+    sources: Mapping[str, FileContent],
+    proof: Proof,
+    managed: Collection[str],
+    scope: Scope,
+    *,
+    name: HierarchyId,
 ) -> _Obstacle | None:
     """Return the obstacle if the new versions add something that can work only on the owner."""
     if found := bindings.find_bound_file(sources, proof.addresses, proof.host_name, scope, managed=managed):
-        return _Obstacle(message("follow-bound", item=found[0], address=found[1]), remedy=_OWN_ADDRESS)
+        remedy = f"listen on all addresses, or {_describe_own_line(name, found[0])}"
+        return _Obstacle(message("follow-bound", item=found[0], address=found[1]), remedy=remedy)
     words = proof.own_words or OwnWords()
     if found := bindings.find_owners_address(sources, words.addresses, managed, scope):
-        return _Obstacle(message("follow-address", item=found[0], address=found[1]), remedy=_OWNERS_ADDRESS)
+        remedy = f"use an address that moves, or {_describe_own_line(name, found[0])}"
+        return _Obstacle(message("follow-address", item=found[0], address=found[1]), remedy=remedy)
     if found := bindings.find_owners_name(sources, words.names, scope):
         return _Obstacle(message("follow-name", item=found[0], name=found[1]), remedy=_OWNERS_NAME)
     return None
+
+
+def _describe_own_line(name: HierarchyId, path: str) -> str:
+    return (
+        "add the line to the standby's file with the standby's address, and run "
+        f"`kage ready {name} --accept {shell_word(path)}:SETTING`, where SETTING is the line's first word"
+    )
 
 
 def _find_missing(proof: Proof, paths: Sequence[str], scope: Scope) -> list[str]:
