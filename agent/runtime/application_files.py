@@ -57,7 +57,7 @@ class ApplicationFiles:
             unverified_paths=unverified_paths,
             may_differ=may_differ,
             uses=uses,
-            requires_backups=has_0_7_defaults,
+            has_0_7_defaults=has_0_7_defaults,
         )
         self.history = FileHistory(node, rpc, self.needs.scope, state_dir)
         self.needs.list_agreed = self.history.list_agreed

@@ -168,13 +168,13 @@ CHECKS: dict[CheckId, Row] = {
         _FATAL._replace(prevents_return=False),  # The previous owner has just served behind its firewall.
     ),
     CheckId.FILE_DIFFERS: Row(
-        "A script, a unit, a program, a numeric ID, or a required file outside `/etc` differs.", _PROBLEM
+        "A script, a unit, a program, a numeric ID, or another required file differs.", _PROBLEM
     ),
     CheckId.LINK_DIFFERS: Row("A link on the way to the application's files has another target.", _PROBLEM),
-    CheckId.SETTINGS_DIFFER: Row("A required file in `/etc` differs, and its history is unknown.", _SETTINGS),
-    CheckId.CHANGED_ON_OWNER: Row("A required file in `/etc` was changed on an owner.", _SETTINGS),
-    CheckId.CHANGED_ON_STANDBY: Row("A required file in `/etc` was changed on the standby.", _SETTINGS),
-    CheckId.CONFLICT: Row("A required file in `/etc` was changed on both nodes.", _SETTINGS),
+    CheckId.SETTINGS_DIFFER: Row("A settings file differs, and its history is unknown.", _SETTINGS),
+    CheckId.CHANGED_ON_OWNER: Row("A settings file was changed on an owner.", _SETTINGS),
+    CheckId.CHANGED_ON_STANDBY: Row("A settings file was changed on the standby.", _SETTINGS),
+    CheckId.CONFLICT: Row("A settings file was changed on both nodes.", _SETTINGS),
     CheckId.NOT_FOLLOWED: Row("Changed settings could not follow to the standby.", _SETTINGS),
     CheckId.CODE_DIFFERS: Row("Code that belongs to no package differs.", _FATAL, needs_new_defaults=True),
     CheckId.ACCOUNT_DIFFERS: Row(

@@ -126,7 +126,7 @@ async def test_copy_on_one_node_is_a_note_unless_it_is_included(tmp_path, holder
     assert not any(path.endswith(".bak") for path in files)  # A standby of 0.6.0 would report it as missing.
     needs = OwnerNeeds([], {}, 0, files, copies=find_copies(files, trees, (), Scope()))
     become("standby")
-    collector = Mock(trees=lambda _: trees, scope=lambda _: Scope(), requires_backups=lambda _: is_new)
+    collector = Mock(trees=lambda _: trees, scope=lambda _: Scope(), has_0_7_defaults=lambda _: is_new)
     collector.find_copies = AsyncMock(
         side_effect=lambda _, ours, _named: find_copies(ours, trees, (), Scope())
     )
@@ -152,7 +152,7 @@ async def test_included_backup_is_listed_for_a_copy_only_in_a_new_hierarchy(tmp_
         unverified_paths=lambda _: (),
         may_differ=lambda _: (),
         uses=lambda _: (),
-        requires_backups=lambda _: is_new,
+        has_0_7_defaults=lambda _: is_new,
     )
     collector.scope = lambda _: Scope()
     await collector.find_copies("app", files, ())

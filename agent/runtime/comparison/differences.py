@@ -36,7 +36,7 @@ from agent.runtime.comparison.needs import (
     doubt,
     unreadable_tree,
 )
-from agent.runtime.comparison.scope import is_distributed
+from agent.runtime.comparison.scope import is_distributed, is_named_like_settings
 from agent.runtime.comparison.spares import Copies
 from agent.runtime.comparison.upgrades import Upgrades
 from agent.runtime.comparison.versions import Change
@@ -195,7 +195,7 @@ class DifferenceFinder:
         }
         notes = [_describe_spares(sorted(spares), owner)] if spares else []
         backups = set[str]()
-        if not self._needs.requires_backups(name):
+        if not self._needs.has_0_7_defaults(name):
             backups = {path for _, copies in sides for path in copies.backups if path in differing} - spares
             notes += [_describe_backups(sorted(backups), owner)] if backups else []
         mismatches = [
@@ -232,6 +232,8 @@ class DifferenceFinder:
                 found += [(fact.about, Finding(notes[path], "", note=True)) for path in paths[fact]]
             else:
                 finding = _mismatch(fact, value, owner, name)
+                if self._is_setting_elsewhere(name, fact):
+                    finding = replace(finding, code=CheckId.SETTINGS_DIFFER)
                 if fact.kind in _COPIED_KINDS:
                     causes = {path: changes[path] for path in paths[fact] if path in changes}
                     finding = self._add_cause(finding, owner, name, causes | _find_related(causes, groups))
@@ -249,6 +251,14 @@ class DifferenceFinder:
         return held is not None and all(
             path in held.paths and changes.get(path) is Change.OWNER for path in paths
         )
+
+    def _is_setting_elsewhere(self, name: HierarchyId, fact: Fingerprint) -> bool:
+        """Return whether a file outside /etc counts as a setting.
+
+        This needs the defaults of 0.7, because a service may return to a node whose settings differ.
+        """
+        is_own = fact.kind == "file" and not (fact.name.startswith("/etc/") or is_distributed(fact.name))
+        return is_own and is_named_like_settings(fact.name) and self._needs.has_0_7_defaults(name)
 
     def _add_cause(
         self, finding: Finding, owner: NodeId, name: HierarchyId, causes: Mapping[str, Change]

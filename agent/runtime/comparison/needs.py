@@ -93,7 +93,7 @@ class NeedsCollector:
         unverified_paths: Callable[[HierarchyId], Sequence[Path]],
         may_differ: Callable[[HierarchyId], Sequence[Path]],
         uses: Callable[[HierarchyId], Sequence[Path]],
-        requires_backups: Callable[[HierarchyId], bool] = lambda _: False,
+        has_0_7_defaults: Callable[[HierarchyId], bool] = lambda _: False,
     ) -> None:
         self._node = node
         self._kits = kits
@@ -103,8 +103,7 @@ class NeedsCollector:
         self._unverified_paths = unverified_paths
         self._may_differ = may_differ
         self._uses = uses
-        # Returns whether a backup that the settings include must be the same. Release 0.6.0 compares none.
-        self.requires_backups = requires_backups
+        self.has_0_7_defaults = has_0_7_defaults
         self._disk = DiskRunner(DISK_TIMEOUT_S)
         self._deployments = dict[str, Deployment]()
         self._notes: Mapping[HierarchyId, Sequence[Finding]] = {}
@@ -142,8 +141,11 @@ class NeedsCollector:
         return copies
 
     def read_backups(self, name: HierarchyId) -> list[str]:
-        """Return the backups that the settings included at the last check, if they must be the same."""
-        return self._read_backups.get(name, []) if self.requires_backups(name) else []
+        """Return the backups that the settings included at the last check, if they must be the same.
+
+        Release 0.6.0 has promised never to compare a backup, so that needs the defaults of 0.7.
+        """
+        return self._read_backups.get(name, []) if self.has_0_7_defaults(name) else []
 
     def set_notes(self, notes: Mapping[HierarchyId, Sequence[Finding]]) -> None:
         """Replace the notes about this owner's data, which every standby's check repeats."""

@@ -43,6 +43,10 @@ _HOST_WIDE = re.compile(
     r"|terminfo|apt|dpkg|dbus-1|udev|containers|docker|dhcp|iproute2|iptables|ufw|firewalld|wireguard|ppp"
     r"|krb5\..*|letsencrypt|hostid|adjtime|machine-info|motd|issue.*|iscsi|zfs|amazon|credstore.*|\..*|.*-"
 )
+_SETTINGS_FORMAT = re.compile(
+    r".*\.(conf|cfg|cnf|ini|toml|ya?ml|properties|env)"
+    r"|.*(/(etc|conf|config)/|conf|settings)[^/]*\.(json|xml)|/usr/local/etc/.*"
+)
 _WILDCARD = re.compile(r"[*?[]")
 _WITH_SETTING = re.compile(r"(.*):([\w.-]+)")
 _SETTING = re.compile(rb"\s*(?:export\s+)?\"?([\w.-]+)")
@@ -173,6 +177,11 @@ def is_leftover(path: Path | str) -> bool:
 def is_backup(path: Path | str) -> bool:
     """Return whether a compared directory omits a file only because it is named like a backup."""
     return bool(_BACKUP.fullmatch(str(path))) and not _PER_HOST.fullmatch(str(path))
+
+
+def is_named_like_settings(path: str) -> bool:
+    """Return whether a file outside /etc holds settings, to judge by its path."""
+    return bool(_SETTINGS_FORMAT.fullmatch(path))
 
 
 def is_host_wide(path: Path) -> bool:

@@ -21,14 +21,11 @@ from agent.runtime.comparison.scope import (
     has_trusted_links,
     is_distributed,
     is_host_wide,
+    is_named_like_settings,
 )
 from agent.runtime.essentials.code import is_named_like_code
 from agent.runtime.fingerprint import is_credential
 
-_SETTINGS_FORMAT = re.compile(
-    r".*\.(conf|cfg|cnf|ini|toml|ya?ml|properties|env)"
-    r"|.*(/(etc|conf|config)/|conf|settings)[^/]*\.(json|xml)|/usr/local/etc/.*"
-)
 _SCRIPTED_SETTINGS = re.compile(r".*(conf|settings).*", re.IGNORECASE)  # such as config.inc.php
 _KEY_STORE = re.compile(r".*\.(jks|p12|pfx|der|key|keytab|keystore)")
 _CREDENTIAL_DIRECTORIES = re.compile(r"/etc/(letsencrypt|ssl|pki)/.*")
@@ -53,7 +50,7 @@ def is_setting(path: Path, scope: Scope, etc: Path) -> bool:
             return False
         if real.is_relative_to(etc):
             return not is_named_like_code(real.name) or bool(_SCRIPTED_SETTINGS.fullmatch(real.name))
-        return bool(_SETTINGS_FORMAT.fullmatch(str(real))) and _is_privileged(real.stat().st_uid)
+        return is_named_like_settings(str(real)) and _is_privileged(real.stat().st_uid)
     except (OSError, RuntimeError):  # Before Python 3.13, a loop of links raises RuntimeError.
         return False
 
