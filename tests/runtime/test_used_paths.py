@@ -386,6 +386,7 @@ async def test_observation_of_a_deleted_hierarchy_is_not_applied(pair):
         ("seen by protect", True),
         ("creatable", False),
         ("creatable but configured", True),
+        ("creatable but configured, and renamed", True),
         ("created by systemd", False),
         ("created by a command", False),
         ("created by a script's variable", False),
@@ -411,7 +412,7 @@ async def test_directory_of_a_kept_file_is_needed_unless_a_start_creates_it(
     if situation == "seen by protect":
         pair.observe("", written="run/app/app.pid")
     else:
-        pair.held.kept.append(f"{directory}/app.pid")
+        pair.held.kept.append(f"{directory}/app.pid{'.731.tmp' if 'renamed' in situation else ''}")
     found = await pair.check(compared={f"{pair.root}/etc/app.conf"})
     assert [(finding.code, finding.path) for finding in found] == [("used-directory", directory)] * is_problem
 

@@ -196,7 +196,8 @@ class UsedPathsCheck:
                 user, files = suspects.directories[path]
                 if not (Path(needed).exists() or subject.is_exempt(needed)):
                     # A program creates the directories of its defaults, but rarely that of a configured file.
-                    missing[needed] = user, named.isdisjoint(files) and permissions.may_create(needed, user)
+                    is_configured = any(_is_named(file, named) for file in files)
+                    missing[needed] = user, not is_configured and permissions.may_create(needed, user)
             return missing
 
         missing = await self._disk.run(find_missing) if facts.directories else {}
@@ -261,6 +262,15 @@ def _find_directories(
         files[str(Path(path).parent)].append(path)
     missing = [path for path in sorted(files) if not (Path(path).exists() or subject.is_exempt(path))]
     return {path: (kept[files[path][0]], files[path]) for path in missing[:MAX_DIRECTORIES]}
+
+
+def _is_named(file: str, named: Collection[str]) -> bool:
+    """Return whether settings name a file, or its name without a suffix.
+
+    The kernel reports a socket that was renamed under its first name, such as admin.sock.731.tmp.
+    """
+    directory, _, name = file.rpartition("/")
+    return any(f"{directory}/{name[: end.start()]}" in named for end in re.finditer(r"\.|$", name))
 
 
 def _has_other_version(
