@@ -14,8 +14,10 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from agent.core.effects import Kind
+from agent.core.phrases import message
 from agent.runtime import readiness_schedule
 from agent.runtime.comparison import differences, needs
+from agent.runtime.comparison.directions import describe_activation
 from agent.runtime.comparison.versions import Change
 from agent.services.config_files.follow import bindings, loads, proof
 from agent.services.config_files.follow.coverage import Reader
@@ -137,7 +139,7 @@ async def test_edit_addition_and_deletion_follow_only_after_a_start(start_nodes)
         assert "has not been restarted" in findings["not-followed"].problem
         for check in ("not-followed", "file-differs"):
             first, _, rest = findings[check].remedy.partition(";")
-            assert "reload or restart the application on a" in first
+            assert first.endswith("and restart app on a")
             assert "--copy" in rest
         nodes.started_at = time.time()
         task = asyncio.create_task(nodes.follower.run())
@@ -219,6 +221,18 @@ async def test_change_of_the_standby_is_named_with_the_command_that_undoes_it(st
         finding = (await nodes.findings())["file-differs"]
         assert finding.problem.endswith("; it was changed on b")
         assert finding.remedy.startswith(f"to undo that, run `kage ready app --copy {nodes.home}/app/main`")
+
+
+@pytest.mark.parametrize(
+    ("reason", "step"),
+    [
+        (message("follow-not-loaded", unit="nginx", item="/etc/a"), "reload or restart nginx on a"),
+        (message("follow-missing", items="/var/log/shop"), "create what is missing on the standby"),
+        (message("follow-package", package="nginx", version="2"), "install that version on the standby"),
+    ],
+)
+def test_remedy_for_held_settings_names_the_step_that_lets_them_follow(reason, step):
+    assert step in describe_activation(message("settings-held", hierarchy=NAME, node="b", why=reason), "a")
 
 
 @pytest.mark.parametrize(("action", "kept"), [("overwrite", "owner's"), ("copy-back", "standby's")])
