@@ -18,6 +18,8 @@ from tests.apps.catalogue import APPLICATIONS
 from tests.apps.damages import Damage
 from tests.apps.month.changes import CHANGES, SUBJECTS
 from tests.apps.month.cluster import Plan, run_month
+from tests.apps.month.quiet import QuietMonth
+from tests.apps.month.quiet_hosts import SETTINGS, QuietCluster
 from tests.apps.on_call.faults import FAULTS
 from tests.apps.on_call.harmless import HARMLESS_EVENTS
 from tests.apps.on_call.runner import run_catalogues
@@ -34,6 +36,7 @@ from tests.support import capabilities
 
 COLUMNS = ("damages", "caught", "harmless", "fatal", "false alarms", "failed steps")
 CHANGE_COLUMNS = ("changes", "followed", "reported", "missed")
+QUIET_COLUMNS = ("events", "false alarms", "failed steps")
 TWIN_COLUMNS = ("events", "worse", "requests", "failed", "lost writes", "failed on the twin")
 
 
@@ -56,6 +59,9 @@ def parse_arguments() -> argparse.Namespace:
     mode.add_argument("--smoke", action="store_true", help="run the applications, damages and story of CI")
     mode.add_argument("--twin", action="store_true", help=f"compare {', '.join(WORKLOADS)} with a plain host")
     mode.add_argument("--month", action="store_true", help=f"change the owner of {', '.join(SUBJECTS)}")
+    mode.add_argument(
+        "--quiet-month", action="store_true", help=f"expect no false alarm for {', '.join(SETTINGS)}"
+    )
     mode.add_argument("--on-call", action="store_true", help="check that the product names a fault's cause")
     parser.add_argument(
         "--fault",
@@ -84,13 +90,16 @@ def parse_arguments() -> argparse.Namespace:
         parser.error("--on-call takes no application or seed: use --fault")
     if options.damage and options.month:
         parser.error("--month applies only seeded damages: use --damages")
+    if options.quiet_month and (options.damage or options.damages or options.damages_only):
+        parser.error("--quiet-month applies no damages")
     if options.damages is None:
         options.damages = 0 if options.month else 10
     known = WORKLOADS if options.twin else SUBJECTS if options.month else APPLICATIONS
-    if unknown := [name for name in options.applications if name not in known]:
-        parser.error(f"unknown application {unknown[0]}: choose from {', '.join(known)}")
+    known_names = list(SETTINGS if options.quiet_month else known)
+    if unknown := [name for name in options.applications if name not in known_names]:
+        parser.error(f"unknown application {unknown[0]}: choose from {', '.join(known_names)}")
     options.applications = options.applications or [
-        name for name in known if not options.smoke or APPLICATIONS[name].smoke_damages
+        name for name in known_names if not options.smoke or APPLICATIONS[name].smoke_damages
     ]
     return options
 
@@ -192,6 +201,24 @@ def run_second_month(seed: int, product: Path, options: argparse.Namespace) -> b
     return is_complete and all(report.passed for report in reports.values())
 
 
+def run_quiet_month(seed: int, product: Path, options: argparse.Namespace) -> bool:
+    """Apply routine events to two different nodes, print the table, and return whether no alarm was false."""
+    logs, announce = start_logs("quiet", seed, options)
+    services = containers.plan_services({name: SUBJECTS[name].workload for name in options.applications})
+    report = Report("quiet", logs / "report.json", announce)
+    with ExitStack() as cleanup:
+        log = cleanup.enter_context((logs / "commands.log").open("w"))
+        announce(f"the logs are in {logs}")
+        try:
+            QuietMonth(QuietCluster(services, product, log, cleanup), report, seed).run()
+        except STEP_ERRORS as error:
+            report.add_failure(str(error))
+    alarms = len(report.false_alarms)
+    row = (report.count("harmless") + alarms, alarms, len(report.failures))
+    print_table(QUIET_COLUMNS, {"all": row}, seed, options)
+    return report.passed
+
+
 def run_on_call(product: Path, options: argparse.Namespace) -> bool:
     """Cause the selected faults and harmless events, print the tables, and return whether all passed."""
     return run_catalogues(
@@ -249,6 +276,7 @@ def main() -> int:
     if options.on_call:
         return 0 if run_on_call(product, options) else 1
     run = run_story if options.twin else run_second_month if options.month else run_damages
+    run = run_quiet_month if options.quiet_month else run
     passed = True
     for seed in options.seed or [1]:
         passed &= run(seed, product, options)

@@ -62,6 +62,12 @@ class Cluster(Site):
 
     def deploy(self) -> None:
         """Boot the hosts, protect the application, and wait until it is healthy."""
+        self.install()
+        if not self.becomes_healthy():
+            raise StepError(f"the service has not become healthy: {self.read_status(OWNER)}")
+
+    def install(self) -> None:
+        """Boot the hosts, protect the application, and add the pager."""
         self.start()
         certificate = (self._folder / "pager.crt").read_text()
         files = {"/etc/pager.pem": certificate, "/etc/kagemusha/environment": "SSL_CERT_FILE=/etc/pager.pem"}
@@ -75,8 +81,6 @@ class Cluster(Site):
         if not self.setup.tables:
             self._protect()
         self.configure(self.setup.edit, f"{self.setup.tables}\n{_DESTINATION}")
-        if not self.becomes_healthy():
-            raise StepError(f"the service has not become healthy: {self.read_status(OWNER)}")
 
     def _prepare_vpc(self) -> dict[str, tuple[Device, ...]]:
         self.run_outside(_PREPARE_VPC).require("the VPC", _PREPARE_VPC)
