@@ -41,7 +41,8 @@ async def describe_full_resync(
             rate=format_bytes(rate),
             basis=basis,
             remedy=remedy,
-        )
+        ),
+        "detail",
     )
 
 

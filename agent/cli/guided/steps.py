@@ -17,9 +17,10 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from enum import Enum
+from functools import partial
 from itertools import chain
 from textwrap import indent
-from typing import Literal
+from typing import Literal, Protocol
 
 from agent.api.errors import ApiError
 from agent.cli import exits
@@ -63,6 +64,18 @@ class Step:
     detail: str = ""  # Lines that the plan shows below the summary of a pending step.
     formats: tuple[tuple[str, str], ...] = ()  # The node and the path of each disk that the step formats.
 
+    @property
+    def heading(self) -> str:
+        """Return the line that stands for the step in a plan."""
+        return f"  = {self.summary} (already done)" if self.done else f"  {self.mark} {self.summary}"
+
+
+class PlanPrinter(Protocol):
+    """A function that prints a plan either in short or in full."""
+
+    def __call__(self, title: str, steps: Sequence[Step], notes: Sequence[str], *, is_full: bool) -> None:
+        """Print the plan."""
+
 
 class Outcome(Enum):
     """The result of a plan that did not fail."""
@@ -80,16 +93,23 @@ def run_plan(
     notes: Sequence[str] = (),
     roll_back: Callable[[], Sequence[str]] | None = None,
     on_confirmed: Callable[[], object] = tuple,
+    printer: PlanPrinter | None = None,
 ) -> Outcome:
     """Show the plan, ask for confirmation, and apply the pending steps in order.
 
     `options` has the attributes `dry_run`, `yes` and `json`. With `json`, the plan is one line of JSON. Raise
     StepError if the operator declines or a step fails. After a failure or an interrupt, `roll_back` runs
     without interruption, and the sentences that it returns are added to the error. `on_confirmed` precedes
-    the first step, and its failure is not rolled back.
+    the first step, and its failure is not rolled back. A `printer` shows a plan with pending steps in short,
+    and in full only in a dry run or on request at the question.
     """
     pending = [step for step in steps if not step.done]
-    _show_plan("\n".join([*(f"Note: {note}" for note in notes), title]), steps, json=options.json)
+    show_details = None
+    if printer and pending and not options.json:
+        printer(title, steps, notes, is_full=options.dry_run)
+        show_details = partial(printer, title, steps, notes, is_full=True)
+    else:
+        _show_plan("\n".join([*(f"Note: {note}" for note in notes), title]), steps, json=options.json)
     recording.record_plan(notes, [_describe(step) for step in steps])
     texts, disks = [f"{step.summary}\n{step.detail}" for step in pending], (step.formats for step in pending)
     if not pin_plan(texts, dict(chain(*disks)), dry_run=options.dry_run):
@@ -102,7 +122,9 @@ def run_plan(
         if not options.json:
             print_line("Dry run: nothing was changed." if pending else "Nothing needs to be changed.")
         return Outcome.DRY_RUN if options.dry_run else Outcome.UNCHANGED
-    if not options.yes:
+    if show_details and not options.yes:
+        _confirm(show_details)
+    elif not options.yes:
         _confirm()
     on_confirmed()
     with _transaction(roll_back) if roll_back else nullcontext():
@@ -212,14 +234,24 @@ def _show_plan(title: str, steps: Sequence[Step], *, json: bool) -> None:
         return
     print_line(title)
     for step in steps:
-        print_line(f"  = {step.summary} (already done)" if step.done else f"  {step.mark} {step.summary}")
+        print_line(step.heading)
         if step.detail and not step.done:
             print_line(indent(step.detail.rstrip("\n"), " " * 6))
 
 
-def _confirm() -> None:
-    """Ask whether to apply the plan. Raise StepError unless the answer is yes."""
-    sys.stderr.write("Continue? [y/N] ")
+def _confirm(show_details: Callable[[], None] | None = None) -> None:
+    """Ask whether to apply the plan, and offer its details once. Raise StepError unless the answer is yes."""
+    answer = _ask("Enter d for the details and the TOML. Continue?" if show_details else "Continue?")
+    if show_details and answer in {"d", "details"}:
+        show_details()
+        answer = _ask("Continue?")
+    if answer not in {"y", "yes"}:
+        raise StepError("cancelled; nothing was changed")
+
+
+def _ask(question: str) -> str:
+    """Return the answer in lower case. Raise StepError if standard input is closed."""
+    sys.stderr.write(f"{question} [y/N] ")
     sys.stderr.flush()
     answer = read_line()
     if not sys.stdin.isatty():
@@ -230,8 +262,7 @@ def _confirm() -> None:
             "add --yes to apply the plan without confirmation",
             exits.USAGE,
         )
-    if answer.strip().lower() not in {"y", "yes"}:
-        raise StepError("cancelled; nothing was changed")
+    return answer.strip().lower()
 
 
 def _apply(step: Step) -> None:

@@ -10,10 +10,11 @@ from msgspec.structs import replace
 from agent.cli.ui.step_wording import TERMINAL_STEPS
 from agent.core.phrases import Phrase, map_values
 from agent.i18n import Texts, in_english, texts
-from agent.system.run_record import Line
+from agent.system.run_record import FIRST_TOPICS, TOPICS, Line
 from agent.system.text import sanitize
 
-Topic = Literal["", "source", "downtime", "erased"]
+# A row of the plan's overview, or "detail" for a sentence that cannot change the operator's answer.
+Topic = Literal["", "erased", "source", "downtime", "standbys", "unreplicated", "check", "detail"]
 
 
 class Sentence(str):
@@ -53,15 +54,23 @@ class Paragraph(str):
 def to_line(text: str) -> Line:
     """Convert any string."""
     if isinstance(text, Sentence):
-        return Line(text=in_english(text.phrase), phrase=text.phrase, topic=text.topic)
+        line = Line(text=in_english(text.phrase), phrase=text.phrase)
+        if text.topic in FIRST_TOPICS:
+            return replace(line, topic=text.topic)
+        return replace(line, later_topic=text.topic) if text.topic in TOPICS else line
     return Line(text=sanitize(text))
 
 
 def to_lines(*strings: str) -> list[Line]:
     """Convert strings, and each line of a paragraph separately."""
-    lines = list[Line]()
+    return list(map(to_line, split_lines(*strings)))
+
+
+def split_lines(*strings: str) -> list[str]:
+    """Replace each paragraph with its lines, and omit its TOML and all empty strings."""
+    lines = list[str]()
     for text in filter(None, strings):
-        lines += to_lines(*text.lines) if isinstance(text, Paragraph) else [to_line(text)]
+        lines += split_lines(*text.lines) if isinstance(text, Paragraph) else [text]
     return lines
 
 

@@ -7,7 +7,10 @@ import { moment, sentence, t } from "./words.js";
 
 const STATUS_SHAPES = { running: "busy", checking: "busy", verifying: "busy", done: "isp", "needs-attention": "isu", unverified: "isu", failed: "osf", ended: "isu", interrupted: "isu" };
 const STEP_SHAPES = { "already-done": "isp", done: "isp", running: "busy", failed: "osf", interrupted: "isu" };
-const TOPICS = ["erased", "source", "downtime"];
+const TOPICS = ["erased", "source", "downtime", "standbys", "unreplicated", "check"]; // As in agent/system/run_record.py.
+const ALWAYS_SHOWN = ["erased", "source", "downtime"];
+const WARNINGS = ["erased", "downtime"];
+const topicOf = (line) => line.later_topic ?? line.topic;
 
 const Text = ({ line }) => {
   const { lang, text } = sentence(line);
@@ -25,13 +28,14 @@ function summarize({ state, record, is_plan: isPlan }) {
   return state !== "done" && isApplied ? "unverified" : state;
 }
 
-/** Render what a plan erases, where the data comes from, and how long the service is down. */
+/** Render the sentences of a plan by topic, as `kage protect` does on a terminal. */
 export function Overview({ record }) {
   const pending = record.steps.filter(({ state }) => state === "pending");
   const lines = [...record.notes, ...pending.flatMap(({ summary, details }) => [summary, ...details])];
   return html`<dl class="run-overview">${TOPICS.map((topic) => {
-    const found = lines.filter((line) => line.topic === topic);
-    return html`<div key=${topic}><dt>${topic !== "source" && found.length > 0 && html`${shape("isu")} `}${t(`plan-${topic}`)}</dt>
+    const found = lines.filter((line) => topicOf(line) === topic);
+    if (!found.length && !ALWAYS_SHOWN.includes(topic)) return null;
+    return html`<div key=${topic}><dt>${WARNINGS.includes(topic) && found.length > 0 && html`${shape("isu")} `}${t(`plan-${topic}`)}</dt>
       <dd>${found.length ? html`<${Lines} lines=${found} />` : t(`plan-${topic}-none`)}</dd></div>`;
   })}</dl>`;
 }
@@ -57,7 +61,7 @@ function Failure({ failure, labelOf }) {
 
 function Record({ run, labelOf }) {
   const { record, is_plan: isPlan } = run;
-  const notes = isPlan ? record.notes.filter(({ topic }) => !topic) : record.closing_notes;
+  const notes = isPlan ? record.notes.filter((line) => !topicOf(line)) : record.closing_notes;
   return html`${record.failure && html`<${Failure} failure=${record.failure} labelOf=${labelOf} />`}
     ${record.result.length > 0 && html`<${Lines} kind="outcome" lines=${record.result} />`}
     ${record.problems.length > 0 && html`<h3>${t("run-problems")}</h3><${Lines} kind="bullets" lines=${record.problems} />`}

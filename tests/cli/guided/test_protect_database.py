@@ -81,7 +81,7 @@ def test_settings_are_copied_only_if_they_stay_outside_the_mirror(
     install(unit, is_standalone=is_standalone)
     output = site.succeed(f"protect {unit} {DISK}")
     assert copied == [str(system.POSTGRESQL_CONFIGS / "15/main")] * copies_settings
-    assert "without --check" not in output
+    assert "Without --check" not in output
     assert (site.mirror / "data/rows").read_text() == "old"
 
 

@@ -271,7 +271,7 @@ class Site:
         if words.startswith("recover"):
             code = recover.recover(self.parse(words))
         else:
-            self._monkeypatch.setattr(steps, "_confirm", at_prompt)
+            self._monkeypatch.setattr(steps, "_confirm", lambda *_: at_prompt())
             code = command.protect(self.parse(words + " --yes" * (at_prompt is None)))
         return code, "".join(self._capsys.readouterr())
 
@@ -472,14 +472,14 @@ def test_move_with_json_prints_only_the_plan(site, monkeypatch):
 @pytest.mark.parametrize(
     ("options", "notes"),
     [
-        ("", ["without --check", "no virtual IP address"]),
+        ("", ["Without --check", "no virtual IP address"]),
         ("--check tcp://:80", ["no virtual IP address"]),
-        ("--vip 192.0.2.10", ["without --check"]),
+        ("--vip 192.0.2.10", ["Without --check"]),
     ],
 )
 def test_plan_notes_a_missing_check_and_a_missing_address(site, options, notes):
     output = site.succeed(f"{STATELESS} {options} --dry-run")
-    assert [note for note in ("without --check", "no virtual IP address") if note in output] == notes
+    assert [note for note in ("Without --check", "no virtual IP address") if note in output] == notes
 
 
 @pytest.mark.parametrize("is_known", [False, True])

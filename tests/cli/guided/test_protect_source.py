@@ -13,6 +13,7 @@ from agent.cli.guided.protect import tables
 from agent.cli.guided.protect.source_check import require_plausible_source
 from agent.cli.guided.steps import StepError
 from agent.cli.parser import parse_arguments
+from agent.cli.ui.units import format_bytes
 from agent.services.hosts import actions, data_size, guided_runs
 from agent.services.hosts.messages import DataSize, HostReport, Measure, Protect
 
@@ -47,7 +48,9 @@ def test_far_smaller_source_needs_the_override(own, other):
     [(0, 0), (0, 89), (4096, 200_000), (39 * MIB, 87 * MIB), (MIB, 0), (900 * MIB, 1200 * MIB)],
 )
 def test_fresh_installations_and_similar_copies_pass(own, other):
-    assert check(report(own), report(other)).startswith("every node will use the data that a has in /srv.")
+    brief, full, *_ = check(report(own), report(other)).splitlines()
+    assert brief == f"a's /srv ({format_bytes(own)}) replaces b's ({format_bytes(other)})."
+    assert full == "every node will use the data that a has in /srv."
 
 
 def test_unknown_size_is_stated_and_refuses_nothing():

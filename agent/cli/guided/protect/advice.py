@@ -90,7 +90,8 @@ class CodeProposals:
             f"you must deploy each change to every node. To replicate it instead, add {options}."
         )
         places = list(map(str, found))
-        return [Sentence(message("note-unpackaged-code", name=self._name, paths=places), cli=note)]
+        phrase = message("note-unpackaged-code", name=self._name, paths=places)
+        return [Sentence(phrase, "unreplicated", cli=note)]
 
     def _find_directories(self, entries: Collection[str]) -> list[Path]:
         scope = self._scope

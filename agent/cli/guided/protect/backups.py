@@ -52,7 +52,7 @@ def plan_steps(cluster: Cluster, name: str, *, adds_mirror: bool) -> list[Step]:
     apply = partial(_apply, cluster, name, keys)
     detail = Paragraph(
         Sentence(message("step-backup-billing"), cli=BILLING),
-        Sentence(message("step-backup-keys", name=name)),
+        Sentence(message("step-backup-keys", name=name), "detail"),
     )
     return [Step(Sentence(summary), apply, detail=detail, done=keys.items() <= current.items())]
 

@@ -13,7 +13,16 @@ from agent.cli import exits
 from agent.cli.guided import host
 from agent.cli.guided.claim import Claim, stale_plan_error
 from agent.cli.guided.exclusion import lock_host
-from agent.cli.guided.protect import following, growth, procedure, reobservation, standby, tables, takeover
+from agent.cli.guided.protect import (
+    following,
+    growth,
+    overview,
+    procedure,
+    reobservation,
+    standby,
+    tables,
+    takeover,
+)
 from agent.cli.guided.protect.cluster import Cluster, Plan
 from agent.cli.guided.protect.discovery import Discovery
 from agent.cli.guided.protect.migration import journal_path
@@ -124,4 +133,12 @@ def _apply(cluster: Cluster, claim: Claim, plan: Plan, services: str) -> Outcome
     notes = [*plan.notes, *([takeover.TEST_NOTE] if options.test else [])]
     title = f"Protect {services}:"
     with cluster.outage:
-        return run_plan(title, plan.steps, options, notes=notes, roll_back=plan.roll_back, on_confirmed=begin)
+        return run_plan(
+            title,
+            plan.steps,
+            options,
+            notes=notes,
+            roll_back=plan.roll_back,
+            on_confirmed=begin,
+            printer=overview.show,
+        )

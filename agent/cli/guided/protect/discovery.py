@@ -317,11 +317,12 @@ class Discovery:
                 yield Sentence(message("note-protected-too", name=unit, why=reason))
             for other in {*graph.requirements(unit), *graph.values(unit, "After")} - known:
                 if find_engine(other) and graph.is_running(other):
-                    yield Sentence(message("note-uses-database", name=unit, other=other))
+                    yield Sentence(message("note-uses-database", name=unit, other=other), "unreplicated")
             for state in graph.values(unit, "StateDirectory"):
                 if not _is_in((path := Path("/var/lib", state)).resolve(), [*paths, *self._replicated()]):
                     cli = f"{unit} stores data in {path}, which is replicated only with --data {path}."
-                    yield Sentence(message("note-state-directory", name=unit, place=str(path)), cli=cli)
+                    phrase = message("note-state-directory", name=unit, place=str(path))
+                    yield Sentence(phrase, "unreplicated", cli=cli)
 
 
 def _require_unit_file_outside(unit: str, paths: Sequence[Path]) -> None:

@@ -1,4 +1,4 @@
-"""Plans the change of a protected unit's health check to the one that `--check` names.
+"""Describes the effect of `--check`, and plans the change of a protected unit's health check to it.
 
 Invariants:
 - A key that a URL cannot express, such as `interval`, is kept unless the new type of check has no use for it.
@@ -8,14 +8,20 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
+from ipaddress import ip_address
 from typing import Any
 
 from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.protect.discovery import Discovery
+from agent.cli.guided.protect.engines import find_engine
 from agent.cli.guided.steps import Step, StepError
 from agent.cli.ui.sentences import Sentence
 from agent.config.toml.editor import TomlEditor
 from agent.core.phrases import message
+from agent.system import procfs
+from recovery_kits.linux import sockets
 
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 _URL_KEYS = ("check", "address", "port", "path", "command")
@@ -37,6 +43,48 @@ def plan_steps(cluster: Cluster, name: str, unit: str | None, wanted: Mapping[st
     edit = partial(_with_check, name=name, tag=tag, wanted=wanted)
     summary = Sentence(message("step-check", url=cluster.options.check, unit=table["unit"]))
     return [Step(summary, partial(cluster.change, edit))]
+
+
+def describe_effect(cluster: Cluster, discovery: Discovery) -> list[str]:
+    """Return which unit a failed check restarts, and how to choose the named service that has the port."""
+    unit = discovery.checked
+    check = discovery.check
+    if unit is None or check is None:
+        return []
+    table = next((table for _, _, table in cluster.resources("systemd") if table.get("unit") == unit), {})
+    url = cluster.options.check
+    if table.get("local_recovery", True) and table.get("max_recoveries") != 0:
+        effect = message("note-check-restarts", url=url, unit=unit)
+    else:
+        effect = message("note-check-fails", url=url, unit=unit)
+    notes: list[str] = [Sentence(effect, "check")]
+    port = int(str(check["port"]))
+    # Only these can be chosen, because a database has its own check.
+    services = [name for name in discovery.named if name.endswith(".service") and not find_engine(name)]
+    owners = _find_port_owners(services, str(check.get("address", "127.0.0.1")), port)
+    if owners and unit not in owners:
+        notes.append(Sentence(message("note-check-port", port=port, unit=owners[0]), "check"))
+    return notes
+
+
+def _find_port_owners(units: list[str], address: str, port: int) -> list[str]:
+    """Return those of `units` whose processes accept the connections to a local address and port."""
+    inodes = {
+        listener.inode
+        for listener in sockets.tcp_listeners()
+        if listener.port == port
+        and (listener.address == address or ip_address(listener.address).is_unspecified)
+    }
+    return [unit for unit in units if inodes and inodes & sockets.socket_inodes(_list_processes(unit))]
+
+
+def _list_processes(unit: str) -> list[int]:
+    pids = list[int]()
+    for pid in procfs.list_pids():
+        with suppress(OSError):  # The process has exited.
+            if procfs.is_in_units(pid, [unit]):
+                pids.append(pid)
+    return pids
 
 
 def _find_target(keys: Mapping[str, Any]) -> tuple[object, ...]:

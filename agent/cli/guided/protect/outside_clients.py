@@ -25,6 +25,7 @@ from agent.cli.guided.protect import address, tables
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.protect.migration import journal_path
 from agent.cli.guided.steps import Step, StepError
+from agent.cli.ui.sentences import Paragraph
 from agent.doctor.collect import describe_cloud
 from agent.doctor.contract import FactUnavailableError
 from recovery_kits.aws.retry import with_retries
@@ -94,7 +95,7 @@ class OutsideClients:
         keys |= {"device": address.device_setting(cluster)} if kit == "elastic-ip" else {}
         table = tables.resource_table(name, tag, f"Points the {entry.summary} at the active node.", keys)
         add = partial(address.add_resources, cluster, name, table, [tag])
-        self.steps.append(Step(entry.summary, add, detail=table.lstrip()))
+        self.steps.append(Step(entry.summary, add, detail=Paragraph(toml=table)))
         self.tables += table
         self.notes += entry.notes
 

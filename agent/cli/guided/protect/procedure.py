@@ -135,7 +135,10 @@ class Procedure:
             steps.append(
                 Step(Sentence(message("step-standbys", nodes=standbys)), self._add_standbys, done=done)
             )
-        steps += health_check.plan_steps(cluster, self._name, self._discovery.checked, self._discovery.check)
+        checked = self._discovery.checked
+        check_steps = health_check.plan_steps(cluster, self._name, checked, self._discovery.check)
+        steps += check_steps
+        sets_check = bool(check_steps) or any(unit.check for unit in application.units)
         steps += following.plan_steps(cluster, self._name)
         steps += backups.plan_steps(cluster, self._name, adds_mirror=self._storage is not None)
         check, self._result_notes = self._discovery.check, self._closing_notes() + self._exports.notes()
@@ -145,6 +148,7 @@ class Procedure:
             port=int(str(check["port"])) if check else self._exposed.port if self._exposed else None,
             notes=[
                 *(self._notes() if application.units else ()),
+                *(health_check.describe_effect(cluster, self._discovery) if sets_check else ()),
                 *self._advice(),
                 *self._exports.describe_confinement(),
                 *self._outside.notes,
@@ -282,8 +286,10 @@ class Procedure:
         lines = list[str]()
         if running:
             cli = f"Stops {', '.join(running)} on {node}."
-            lines.append(Sentence(message("step-stops", units=running, node=node), "downtime", cli=cli))
-        lines.append(Sentence(message("step-guards")))
+            lines.append(Sentence(message("step-stops", units=running, node=node), "standbys", cli=cli))
+        if self._data:
+            lines.append(Sentence(message("step-gets-replica", node=node), "standbys"))
+        lines.append(Sentence(message("step-guards"), "detail"))
         lines += describe_moves(self._application.paths, report)
         summary = Sentence(message("step-prepare", node=node))
         return Step(summary, partial(self._prepare, node), mark="~", detail=Paragraph(*lines))
@@ -434,14 +440,13 @@ class Procedure:
         yield from self._storage.notes() if self._storage else ()
         if application.compare:
             cli = f"each standby must have the same {', '.join(application.compare)}; see --accept."
-            yield Sentence(message("note-same-files", files=application.compare), cli=cli)
+            yield Sentence(message("note-same-files", files=application.compare), "standbys", cli=cli)
         yield from describe_unmatched(options.accept)
         if not self._exposed:
             yield self._describe_data()
         if not self._exposed and not options.check:
-            yield Sentence(
-                message("note-no-check"), cli="without --check, a service that hangs counts as healthy."
-            )
+            cli = "without --check, a service that hangs counts as healthy."
+            yield Sentence(message("note-no-check"), "check", cli=cli)
         if not self._has_clients and not options.no_vip:
             yield Sentence(message("note-no-vip"), cli="the service gets no virtual IP address; see --vip.")
         if self._widens:
@@ -460,5 +465,5 @@ class Procedure:
     def _describe_data(self) -> str:
         mounts = self._cluster.resources("filesystem", of=self._name)
         if paths := dict.fromkeys([*(str(table.get("mount_point")) for _, _, table in mounts), *self._data]):
-            return Sentence(message("note-replicated", paths=list(paths), name=self._name), "source")
-        return Sentence(message("note-not-replicated", name=self._name), "source")
+            return Sentence(message("note-replicated", paths=list(paths), name=self._name), "unreplicated")
+        return Sentence(message("note-not-replicated", name=self._name), "unreplicated")

@@ -52,8 +52,27 @@ def require_plausible_source(
             )
             hint = Sentence(message("hint-less-data", other=largest, node=me), cli=cli)
             raise StepError(Sentence(text), hint, field="node")
-        notes.append(Sentence(message("note-source", node=me, place=path, copies=_list(copies)), "source"))
+        notes += _describe_source(me, path, copies)
     return notes + warnings
+
+
+def _describe_source(me: str, path: str, copies: Mapping[str, DataSize]) -> list[str]:
+    """Return a sentence for the overview with the size of each copy, and a detail with their ages."""
+    full = message("note-source", node=me, place=path, copies=_list(copies))
+    others = [
+        message("data-of-node", node=node, size=_describe_size(size))
+        for node, size in copies.items()
+        if node != me
+    ]
+    if not others:
+        return [Sentence(full, "source")]
+    brief = message("note-source-wins", node=me, place=path, size=_describe_size(copies[me]), others=others)
+    return [Sentence(brief, "source"), Sentence(full, "detail")]
+
+
+def _describe_size(size: DataSize) -> Text:
+    amount = format_bytes(size.size_bytes)
+    return amount if size.is_complete else message("data-size-at-least", size=amount)
 
 
 def _is_far_smaller(source: DataSize, other: DataSize) -> bool:

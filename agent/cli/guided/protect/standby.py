@@ -58,7 +58,7 @@ def plan_standby(cluster: Cluster) -> list[Step]:
 def describe_moves(paths: Sequence[str], report: HostReport) -> list[str]:
     """Return the lines of the plan that say where a standby puts its own directories."""
     return [
-        Sentence(message("step-sets-aside", own=path, place=report.places[path]))
+        Sentence(message("step-sets-aside", own=path, place=report.places[path]), "detail")
         if path in report.places
         else f"Renames its own {path} to {path}{ORIGINAL_SUFFIX}, where a web server may publish it. "
         "To prevent that, upgrade that node first."

@@ -123,9 +123,9 @@ def describe_downtime(paths: Sequence[str], *, is_copied: bool, is_sealed: bool 
     )
     shown = estimate if round(longest_s) > RESTART_S else message("step-downtime-short", usual=RESTART_S)
     return Paragraph(
-        Sentence(message("step-copies", mb=f"{data_bytes / 1e6:,.0f}")),
-        Sentence(message("step-final-copy")),
-        Sentence(shown, "downtime", cli=Sentence(estimate)),
+        Sentence(message("step-copies", mb=f"{data_bytes / 1e6:,.0f}"), "source"),
+        Sentence(message("step-final-copy"), "detail"),
+        Sentence(shown, "downtime"),
         Sentence(message("step-downtime-varies"), "downtime"),
     )
 

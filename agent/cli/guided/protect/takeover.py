@@ -22,7 +22,9 @@ from agent.cli.guided.protect.address import node_address
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.steps import StepError
 from agent.cli.operate.drill import run_drill
+from agent.cli.ui.sentences import Sentence
 from agent.cli.ui.terminal import print_error, print_json_line, print_line, read_line
+from agent.core.phrases import message
 from agent.doctor.leftovers import describe_occupied, find_occupied
 from agent.executor.port_checks import describe_standby_ports
 from agent.runtime.comparison.host_names import REMEDY, HostNamedData
@@ -30,7 +32,7 @@ from agent.services.hosts.messages import Inspect
 
 PORT_TIMEOUT_S = 2.0
 PROBE_TIMEOUT_S = 15.0  # The time that a standby has for its first successful probe of a new address.
-TEST_NOTE = "--test ends with a switchover and back, which interrupts the service twice."
+TEST_NOTE = Sentence(message("note-test"), "downtime")
 
 
 def find_host_named_data(cluster: Cluster, view: HierarchyView) -> HostNamedData:
