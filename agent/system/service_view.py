@@ -15,3 +15,8 @@ class ServiceView(msgspec.Struct, frozen=True, kw_only=True):
     since_time: float | None = None
     changes: list[str] = []  # Any of "kernel", "packages", "configuration" and "files".
     changed_files: list[str] = []  # The first few of the changed files that the hierarchy relies on.
+
+
+def is_untested(service: ServiceView | None) -> bool:
+    """Return whether a node reports that it has no record of serving clients. An older agent reports none."""
+    return service is not None and service.served_time is None

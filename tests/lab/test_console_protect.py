@@ -87,7 +87,10 @@ def test_browser_protects_an_application_on_a_real_disk_and_unprotects_it(shop):
         user.page.close()
 
         user = open_session("en")
-        assert f"site is healthy on db-01 at {VIRTUAL_ADDRESS}; db-02 is ready." in user.await_end()
+        assert (
+            f"site is healthy on db-01 at {VIRTUAL_ADDRESS}; db-02 is ready, but untested."
+            in user.await_end()
+        )
         user.open("unprotect", "site")
         assert user.submit({}) == {}
         user.inspect("guests-unprotect-plan")

@@ -63,7 +63,7 @@ def test_running_unit_is_adopted_without_restart_and_the_standby_is_prepared(clu
     assert "is not replicated" in protect(cluster, f"{PROTECT_APP} --dry-run")
     assert (hierarchies(cluster), active.unit_property("app.service", "UnitFileState")) == ({}, "enabled")
 
-    result = f"app is healthy on db-01 at {VIP}; db-02 is ready. Test it: kage switchover app"
+    result = f"app is healthy on db-01 at {VIP}; db-02 is ready, but untested. Test it: kage switchover app"
     assert protect(cluster, f"{PROTECT_APP} --yes").endswith(result)
     assert active.unit_property("app.service", "MainPID") == pid
     standby.run("systemctl", "start", "app.service")
@@ -98,6 +98,7 @@ def test_takeover_test_fails_behind_firewall_and_passes_after_repair(cluster: Cl
     )
     report = active.run("sh", "-c", "kage ready || true")
     assert "last served clients on" in report
+    assert "untested" not in report
     assert "db-02  ready" in report
 
 

@@ -95,6 +95,21 @@ def record_result(result: Sequence[str], problems: Sequence[str], notes: Sequenc
         record.closing_notes = to_lines(*notes)
 
 
+def record_test_start() -> None:
+    """Reopen a completed record, so that a test that fails or is killed does not appear as a success."""
+    with _edit() as record:
+        record.outcome = ""
+
+
+def record_test_result(result: Sequence[str], problems: Sequence[str], notes: Sequence[str]) -> None:
+    """End the record with the result of the test, which replaces the verdict from before the moves."""
+    with _edit() as record:
+        record.outcome = "needs-attention" if problems else "completed"
+        record.result = to_lines(*result)
+        record.problems = to_lines(*problems)
+        record.closing_notes += [note for note in to_lines(*notes) if note not in record.closing_notes]
+
+
 def record_end(outcome: str, problems: Sequence[str] = ()) -> None:
     """End the record of a dry run, or of a run that has failed or was interrupted."""
     with _edit() as record:

@@ -18,7 +18,7 @@ from agent.cli.ui.screen import Cell, Page, Row, Screen
 from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.cli.ui.units import format_resync_progress
 from agent.core.durations import format_seconds
-from agent.system.service_view import ServiceView
+from agent.system.service_view import ServiceView, is_untested
 
 POLL_INTERVAL_S = 2.0
 STALL_TIMEOUT_S = 600.0  # This also covers the first checks of a host that has just booted.
@@ -131,17 +131,20 @@ def ready_page(report: Sequence[ReadyView]) -> Page:
                     *_shortfall_rows(obstacles),
                 ]
         for standby in view.standbys:
-            page += _standby_rows(standby)
+            page += _standby_rows(view.hierarchy, standby)
         if not view.standbys:
             page.append(Row((Cell("No standby is configured for this hierarchy.", "yellow"),), indent=2))
     return page[1:]
 
 
-def _standby_rows(standby: StandbyView) -> list[Row]:
+def _standby_rows(name: str, standby: StandbyView) -> list[Row]:
     label, style = _READINESS_LABELS[standby.ready]
-    lines = [Row((Cell(f"{standby.node}  "), Cell(label, style)), indent=2)]
+    needs_test = standby.ready and is_untested(standby.service)
+    caveat = [Cell(", but untested", "yellow")] if needs_test else []
+    lines = [Row((Cell(f"{standby.node}  "), Cell(label, style), *caveat), indent=2)]
     if standby.service is not None:
-        lines.append(Row((Cell(_describe_service(standby.service), "dim"),), indent=4))
+        advice = f"; to test it: kage switchover {name} --node {standby.node}" if needs_test else ""
+        lines.append(Row((Cell(_describe_service(standby.service) + advice, "dim"),), indent=4))
     lines += _shortfall_rows(standby.shortfalls)
     lines += [
         Row((Cell(f"note: {note}", "dim"),), indent=4) for note in (*standby.remarks, *standby.unproved)

@@ -6,6 +6,7 @@ from argparse import Namespace
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 from tomllib import TOMLDecodeError
 from typing import TypeVar
 
@@ -86,9 +87,12 @@ def _run(options: Namespace) -> int:
     code = report_result(cluster, plan)
     if outcome is Outcome.APPLIED:
         following.offer(cluster, plan.hierarchy)
-    if code == exits.OK and (options.test or (outcome is Outcome.APPLIED and takeover.offer_test(options))):
+    if code != exits.OK:
+        return code
+    estimate = partial(takeover.estimate_switchover_ms, cluster, plan.hierarchy)
+    if options.test or (outcome is Outcome.APPLIED and takeover.offer_test(options, estimate)):
         return takeover.run_test(cluster, plan.hierarchy)
-    return code
+    return exits.OK
 
 
 def _plan_and_apply(cluster: Cluster, claim: Claim, services: str) -> tuple[Plan, Outcome]:

@@ -29,6 +29,7 @@ from agent.config.model import Address
 from agent.core.phrases import Phrase, message
 from agent.executor.port_checks import require_open_port
 from agent.system.readiness_checks import CheckId, effect_of, identify
+from agent.system.service_view import is_untested
 from agent.system.text import shell_word
 from recovery_kits.systemd.kit import SystemdKit
 
@@ -79,7 +80,9 @@ def report_result(cluster: Cluster, plan: Plan) -> int:
     )
     verdict = Sentence(message("result", clauses=[place, *map(_describe_readiness, standbys)]))
     text = str(verdict)
-    text += "" if problems or options.test else f" Test it: kage switchover {name}"
+    untested = [standby.node for standby in standbys if is_untested(standby.service)]
+    target = f" --node {untested[0]}" if untested and len(standbys) > 1 else ""
+    text += "" if problems or options.test else f" Test it: kage switchover {name}{target}"
     notes = [*plan.closing_notes, *find_host_named_data(cluster, view).describe()]
     notes += describe_firewalls(cluster, view, plan.port)
     notes += describe_stranded_files(cluster, name)
@@ -88,7 +91,9 @@ def report_result(cluster: Cluster, plan: Plan) -> int:
     record_result([verdict, *_advise(name, unready)], problems, notes)
     if options.json:
         result = {"hierarchy": name, "owner": owner, "address": address and str(address), "text": text}
-        print_json_line({**result, "ready": not problems, "problems": problems, "notes": notes})
+        print_json_line(
+            {**result, "ready": not problems, "untested": untested, "problems": problems, "notes": notes}
+        )
     else:
         print_line("\n".join([*(f"Note: {note}" for note in notes), text]))
     if not problems:
@@ -119,6 +124,8 @@ def _describe_health(name: str, owner: str, address: Address | None) -> Phrase:
 def _describe_readiness(standby: StandbyView) -> Phrase:
     if standby.ready is None:
         return message("result-unknown", node=standby.node)
+    if standby.ready and is_untested(standby.service):
+        return message("result-untested", node=standby.node)
     return message("result-ready" if standby.ready else "result-not-ready", node=standby.node)
 
 

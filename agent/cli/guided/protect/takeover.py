@@ -10,25 +10,30 @@ from __future__ import annotations
 
 import sys
 from argparse import Namespace
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from agent.api.analysis.lookup import find_hierarchy
-from agent.api.reports import DrillReport, HierarchyView, StatusReport
+from agent.api.errors import ApiError
+from agent.api.reports import DrillReport, HierarchyView, PlanWanted, StatusReport
+from agent.api.reports.plans import ENDLESS_MS
 from agent.cli import exits
 from agent.cli.common.polling import Observation, Waiter
-from agent.cli.common.standby import find_ready_standby
+from agent.cli.common.standby import best_standby, find_ready_standby
+from agent.cli.guided import recording
 from agent.cli.guided.protect.address import node_address
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.steps import StepError
 from agent.cli.operate.drill import run_drill
 from agent.cli.ui.sentences import Sentence
 from agent.cli.ui.terminal import print_error, print_json_line, print_line, read_line
+from agent.core.durations import format_measured_ms, format_seconds
 from agent.core.phrases import message
 from agent.doctor.leftovers import describe_occupied, find_occupied
 from agent.executor.port_checks import describe_standby_ports
 from agent.runtime.comparison.host_names import REMEDY, HostNamedData
 from agent.services.hosts.messages import Inspect
+from agent.system.service_view import is_untested
 
 PORT_TIMEOUT_S = 2.0
 PROBE_TIMEOUT_S = 15.0  # The time that a standby has for its first successful probe of a new address.
@@ -63,15 +68,37 @@ def describe_firewalls(cluster: Cluster, view: HierarchyView, port: int | None) 
             yield f"port {number} was not tested on the standbys: {view.owner}'s own address does not answer."
 
 
-def offer_test(options: Namespace) -> bool:
-    """Ask the operator whether to run the test. Return False without a question in an unattended run."""
-    question = "Test it now with a switchover and back? That interrupts the service twice."
-    return not options.yes and confirm(options, question)
+def offer_test(options: Namespace, estimate_ms: Callable[[], int] = int) -> bool:
+    """Ask the operator whether to run the test. Return False without a question in an unattended run.
+
+    `estimate_ms` returns the downtime of one switchover, or 0 if that is unknown.
+    """
+    if options.yes or not _is_interactive(options):
+        return False
+    out_ms = estimate_ms()
+    length = f", for about {format_seconds(out_ms / 1_000)} each time" if out_ms else ""
+    question = f"Test it now with a switchover and back? That interrupts the service twice{length}."
+    return confirm(options, question)
+
+
+def estimate_switchover_ms(cluster: Cluster, name: str) -> int:
+    """Return the downtime that `kage plan` predicts for a switchover, or 0 if it predicts none."""
+    try:
+        standby = best_standby(cluster.client.status(), name)
+        plan = cluster.client.plan(PlanWanted(event="in-service", name=name, node=standby))
+    except ApiError:  # The service is protected, so a missing estimate must not fail the command.
+        return 0
+    finite = (item for item in plan.hierarchies if item.after is not None and item.out_ms != ENDLESS_MS)
+    return next((item.out_ms for item in finite if item.hierarchy == name), 0)
+
+
+def _is_interactive(options: Namespace) -> bool:
+    return not options.json and sys.stdin.isatty()
 
 
 def confirm(options: Namespace, question: str) -> bool:
     """Ask a question whose default answer is no. Return False without a terminal."""
-    if options.json or not sys.stdin.isatty():
+    if not _is_interactive(options):
         return False
     sys.stderr.write(f"{question} [y/N] ")
     sys.stderr.flush()
@@ -80,6 +107,7 @@ def confirm(options: Namespace, question: str) -> bool:
 
 def run_test(cluster: Cluster, name: str) -> int:
     """Switch a hierarchy over to its best standby and back, report the result, and return the exit code."""
+    recording.record_test_start()
     options, standby = cluster.options, find_ready_standby(cluster.client, name)[0]
     if standby is None or (view := _await_probe(cluster, name)) is None:
         raise StepError(f"cannot test {name}, because no standby is ready", f"see `kage ready {name}`")
@@ -100,6 +128,7 @@ def run_test(cluster: Cluster, name: str) -> int:
     unused = {"client": None, "force": False, "skip_in_maintenance": False}
     report = run_drill(Namespace(**vars(options) | drill | unused))
     if not isinstance(report, DrillReport):
+        recording.record_test_result([], [Sentence(message("result-test-refused", name=name))], [])
         return report
     problems = [result.text for result in report.hierarchies if not result.reached]
     problems += [
@@ -113,13 +142,26 @@ def run_test(cluster: Cluster, name: str) -> int:
     unproved = f"the test does not show that clients reach {standby}, because no standby probes an address."
     notes = [] if _is_probed(view) else [unproved]
     notes += describe_stranded_files(cluster, name)
+    passed = message(
+        "result-test-passed",
+        name=name,
+        node=standby,
+        owner=str(view.owner),
+        length=format_measured_ms(out_ms),
+    )
+    failed = message("result-test-failed", name=name, node=standby)
+    verdict = [Sentence(failed if problems else passed)]
+    verdict += [
+        Sentence(message("result-still-untested", node=node))
+        for node, state in view.nodes.items()
+        if node not in {view.owner, standby} and is_untested(state.service)
+    ]
+    recording.record_test_result(verdict, problems, notes)
     if options.json:
         result = {"hierarchy": name, "standby": standby, "passed": not problems, "out_ms": out_ms}
         print_json_line({**result, "problems": problems, "notes": notes})
     elif not problems:
-        text = f"The test passed: {name} ran on {standby}, and is back on {view.owner}."
-        text += f" The switchover interrupted it for {out_ms / 1_000:.1f} s."
-        print_line("\n".join([*(f"Note: {note}" for note in notes), text]))
+        print_line("\n".join([*(f"Note: {note}" for note in notes), " ".join(verdict)]))
     if problems:
         hint = "fix this, then run the same command with --test"
         print_error("\n  ".join([f"the test of {name} on {standby} failed", *problems]), hint)
