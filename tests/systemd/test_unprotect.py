@@ -216,6 +216,9 @@ def test_unguarded_unit_keeps_process_and_address_while_standby_is_absent(cluste
     assert client(standby).status().hierarchies == []
     assert states(standby, "web") == ("inactive", "disabled")
 
+    owner.run("systemctl", "disable", "--now", "web-address")
+    assert "10.1.0.10/32" not in owner.run("ip", "address")
+
 
 @pytest.mark.long
 def test_interruptions_and_a_move_lose_no_write_and_never_expose_stale_data(cluster: Cluster) -> None:
@@ -300,6 +303,7 @@ def test_service_can_be_protected_again_with_the_address_that_it_kept(cluster: C
     kage(owner, "protect again --vip 10.1.0.11 --yes")
     assert owner.unit_property("again", "MainPID") == pid
     wait_until(lambda: states(owner, "again-address")[0] == "inactive", TIMEOUT_S, "the unit ends", 0.5)
+    assert "10.1.0.11" in owner.run("ip", "address")
     kage(owner, "switchover again")
     owner.run("systemctl", "start", "again-address")
     assert "10.1.0.11" not in owner.run("ip", "address")

@@ -28,7 +28,8 @@ def address_unit(name: str) -> str:
 def keep_addresses(name: str, addresses: Mapping[str, str], units: Sequence[str], config: Path) -> None:
     """Add virtual addresses to their devices, now, at every boot, and whenever they have been removed.
 
-    The unit ends once the configuration has an address again, because the cluster then moves that address.
+    A stop of the unit removes the addresses. The unit ends by itself once the configuration has one of them
+    again, and then removes none, because the cluster moves that address.
     """
     patterns = (f'-e "^[^#]*address *= *.{ip_interface(address).ip}[^0-9a-f:]"' for address in addresses)
     is_unmanaged = f'! grep -qs {" ".join(patterns)} "{config}"'
@@ -45,11 +46,17 @@ def keep_addresses(name: str, addresses: Mapping[str, str], units: Sequence[str]
         f"ExecCondition=sh -c '{is_unmanaged}'",
     ]
     repairs = ""
+    removals = ""
     for address, device in addresses.items():
         add = f"ip address replace {address} dev {device}" + " nodad" * (":" in address)
         lines.append(f"ExecStartPre={add}")
-        repairs += f"ip -o address show dev {device} to {ip_interface(address).ip} | grep -q . || {add}; "
+        is_present = f"ip -o address show dev {device} to {ip_interface(address).ip} | grep -q ."
+        repairs += f"{is_present} || {add}; "
+        removals += f"! {is_present} || ip address del {address} dev {device} || exit; "
     lines.append(f"ExecStart=sh -c 'while sleep {ADDRESS_POLL_INTERVAL_S}; {is_unmanaged}; do {repairs}done'")
+    # After a failure, systemd restarts the unit, so the clients keep the addresses meanwhile.
+    is_given_up = f'[ "$$SERVICE_RESULT" = success ] && {is_unmanaged}'
+    lines.append(f"ExecStopPost=sh -c 'if {is_given_up}; then {removals}fi'")
     lines += ["[Install]", "WantedBy=multi-user.target", ""]
     replace_file(guard.UNITS / address_unit(name), "\n".join(lines).encode(), mode=0o644)
     host.systemctl("enable", "--now", "--", address_unit(name))

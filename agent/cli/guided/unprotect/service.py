@@ -309,7 +309,9 @@ class Planner:
         ]
         receipt = handover.receipt
         try:
-            removal.delete_address_units(receipt.addresses)
+            # An interrupted run may have started the unit, whose stop would take the addresses away.
+            if not (handover.addresses and host.is_running(boot.address_unit(receipt.name))):
+                removal.delete_address_units(receipt.addresses)
             if handover.addresses:
                 boot.keep_addresses(receipt.name, handover.addresses, receipt.units, self.options.config)
         except (HostError, StepError) as error:  # The service is started nevertheless.
