@@ -309,6 +309,7 @@ class Kind(DeclaredEnum):
     REPLICAS_DIFFER = "replicas-differ", 6, Lasting(on_owner=True)
     ROUTE_UNUSED = "route-unused", 4, MOMENTARY
     STOP_FORCED = "stop-forced", 3, MOMENTARY
+    PROCESSES_TERMINATED = "processes-terminated", 7, MOMENTARY
     ACTION_PROLONGED = "action-prolonged", 6, Lasting(Severity.WARNING)
     RESTART_DUE = "restart-due", 4, Lasting(Severity.INFO, health="healthy", on_owner=True)
     STRAY_RESOURCE = "stray-resource", 3, Derived("standby-running")

@@ -80,6 +80,7 @@ START_CHECK_VERSION = 4  # the first version with the RPC `check-start` (`agent.
 TARGET_PROBE_VERSION = 7  # the first version with the RPC `probe-clients` (`agent.runtime.move_targets`)
 SPACE_VERSION = 7  # the first version with the RPC `free-space` (`agent.services.space`)
 DIAGNOSIS_VERSION = 7  # the first version with the RPC `diagnoses` (`agent.services.diagnosis`)
+BYSTANDERS_VERSION = 7  # the first version with the RPC `stop-bystanders` (`agent.runtime.bystanders`)
 PORT_CHECK_VERSION = 7  # the first version with the RPC `probe-ports` (`agent.runtime.blocked_ports`)
 HISTORY_VERSION = 6  # the first version that keeps a history of compared files
 COMPARISON_VERSION = 4  # the first version that compares directories and packages, and copies files

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from agent.core.context import NodeContext
@@ -24,9 +24,11 @@ from agent.core.ids import Tag
 from agent.core.phrases import message
 from agent.core.policy import planned_work
 from agent.core.resources.machine import HierarchyMachine
+from agent.executor.terminations import TerminationLog
 from agent.executor.work_meter import WorkMeter
 from agent.system.clock import boottime_ms
 from agent.system.conditions import Conditions
+from recovery_kits.sdk.bystanders import Bystander
 from recovery_kits.sdk.workload import PlannedStops, ShowsWorkload
 
 END_WAIT = "end-wait"  # The verb of the control request with which the operator ends a prolonged action.
@@ -77,10 +79,12 @@ class Overtime(PlannedStops):
         self._context: NodeContext | None = None
         self._actions = dict[Tag, _WatchedAction]()
         self._unstarted = set[Tag]()  # The resources whose last start has not succeeded.
+        self._terminations = TerminationLog(emit)
 
     def after_step(self, context: NodeContext) -> None:
         """Use the core's current state for the decisions that follow."""
         self._context = context
+        self._terminations.flush(context)
 
     def begin(self, request: StartAction) -> None:
         """Classify an action that the core has just requested. A later command does not change that."""
@@ -132,6 +136,13 @@ class Overtime(PlannedStops):
         name = action.request.hierarchy
         effect = notify(boottime_ms(), Kind.STOP_FORCED, Severity.ALARM, text, hierarchy=name, tag=Tag(tag))
         self._emit(effect.notice)
+
+    def report_terminated(self, tag: str, processes: Collection[Bystander]) -> None:
+        """Add processes to the event that follows the stop of the resource's hierarchy."""
+        if processes and self._context is not None:
+            for name, machine in self._context.machines.items():
+                if tag in machine.state.resources:
+                    self._terminations.add(name, processes)
 
     def announce(self, request: StartAction) -> None:
         """Show in the status of every node that an action has outlasted its timeout."""

@@ -68,6 +68,7 @@ from agent.notify.notifier import Notifier
 from agent.runtime import downtime
 from agent.runtime.blocked_ports import BlockedPorts
 from agent.runtime.boot import report_end_of_boot
+from agent.runtime.bystanders import BystanderSearch
 from agent.runtime.client_paths.monitor import ClientPathMonitor
 from agent.runtime.context import ServiceContext
 from agent.runtime.driver import CoreDriver, PendingCommands, wait_for_goodbye
@@ -301,6 +302,7 @@ class Agent:
             conditions=self.conditions,
             submit=self.command,
             get_config=lambda: self.config,
+            find_bystanders=BystanderSearch(self.node, lambda: self._kits.kits, self.rpc).find,
             check_target=self._move_targets.rejection,
             check_outage=self._move_targets.check_outage,
             check_findings=self._move_targets.check_findings,

@@ -28,6 +28,7 @@ from agent.runtime.view import ClusterView
 from agent.system.clock import Clock
 from agent.system.condition_view import ConditionView
 from agent.system.conditions import Conditions, condition_view
+from recovery_kits.sdk.bystanders import Bystander
 
 Emit = Callable[[Kind, Severity, Text], None]
 
@@ -69,6 +70,8 @@ class ServiceContext:
     # Set while a scheduled AWS event leaves no time to wait for the target of a move.
     host_event_due: asyncio.Event = field(default_factory=asyncio.Event)
     operations: OperationGate | None = None  # Every agent has one.
+    # Returns the other processes that the stop of a hierarchy will terminate; see `bystanders`.
+    find_bystanders: Callable[[HierarchyId], Awaitable[list[Bystander]]] = lambda _name: asyncio.sleep(0, [])
 
     @property
     def config(self) -> Config:

@@ -29,6 +29,7 @@ from agent.runtime.planned_moves import PlannedMove
 from agent.runtime.stop_obstacles import Obstacle
 from agent.storage.notice_log import LoggedNotice
 from agent.system.timeslice import run_in_slices
+from recovery_kits.sdk.bystanders import Bystander
 
 RPC_TIMEOUT_S = 2.0
 MAX_STATE_BYTES = 16 << 20  # The maximum decompressed size of one node's state.
@@ -98,6 +99,10 @@ class IncidentSimulator:
     async def stop_obstacles(self, name: HierarchyId) -> list[Obstacle]:
         """Return the obstacles to stopping one hierarchy on its owner."""
         return await self._context.find_obstacles([name])
+
+    async def find_bystanders(self, name: HierarchyId) -> tuple[NodeId | None, list[Bystander]]:
+        """Return the owner of a hierarchy, and the other processes there that its stop will terminate."""
+        return self._context.cluster.owner_of(name), await self._context.find_bystanders(name)
 
     async def _snapshots(self) -> dict[NodeId, Snapshot]:
         peers = self._context.cluster.alive_peers()

@@ -2,25 +2,33 @@
 
     python -m recovery_kits.filesystem.holders SIGNAL MOUNT_POINT SPARED_PID…
 
-SIGNAL is 15, 9, or 0 to only list the processes. The program prints `PID NAME USAGE` for each process. It
-runs outside the agent because reading /proc/PID/maps can block if that process is stuck on a failed disk.
+SIGNAL is 15, 9, or 0 to only list the processes. The program prints a line for each process, with its PID,
+name, user and usage between tabs. It runs outside the agent because reading /proc/PID/maps can block if that
+process is stuck on a failed disk.
 
 Invariants:
 - PID 1, this program and the spared PIDs are never signaled.
 - A pidfd is opened before a process is inspected, so the signal cannot reach a later process that reuses the
   PID.
+- No directory service is asked for a user's name, because its outage would delay a failover.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import signal
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from pathlib import Path
 
 from agent.system import procfs, syscalls
 from recovery_kits.filesystem.mounts import Mount, is_below, read_mounts, top_mount
+from recovery_kits.sdk.bystanders import Bystander
+
+SPARED = " (spared)"  # The end of the usage of a process that gets no signal.
+PASSWD = Path("/etc/passwd")
 
 
 def main(arguments: list[str]) -> None:
@@ -47,12 +55,21 @@ def _signal_if_holder(pid: int, mount: Mount, number: signal.Signals | None, *, 
         usage = next(_uses(pid, mount), None)
         if usage is None:
             return
-        name = procfs.read_name(pid)
-        print(pid, name, usage, "(spared)" if spare else "", flush=True)  # noqa: T201 (a program)
+        print(*identify(pid), usage + SPARED * spare, sep="\t", flush=True)  # noqa: T201 (a program)
         if number is not None and not spare:
             syscalls.pidfd_send_signal(handle, number)
     finally:
         os.close(handle)
+
+
+def identify(pid: int) -> Bystander:
+    """Return the program and the user of a process. Raise OSError or ValueError if it has exited."""
+    uid = procfs.read_uids(pid)[0]
+    user = str(uid)
+    with suppress(OSError):
+        if account := re.search(rf"(?m)^([\w.$-]+):[^:\n]*:{uid}:", PASSWD.read_text(errors="replace")):
+            user = account[1]
+    return Bystander(pid, procfs.read_name(pid), user)
 
 
 def has_open_files(pid: int, mount: Mount) -> bool:

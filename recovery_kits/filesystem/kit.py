@@ -34,6 +34,7 @@ from recovery_kits.contract import (
     device_itself,
     device_on_node,
 )
+from recovery_kits.filesystem.bystanders import find_bystanders
 from recovery_kits.filesystem.device import Device, FilesystemParameters
 from recovery_kits.filesystem.features import read_features
 from recovery_kits.filesystem.identity import describe_storage, source_identity
@@ -45,8 +46,9 @@ from recovery_kits.linux import selinux
 from recovery_kits.linux.disk_format import DiskFormat, HasDiskFormat
 from recovery_kits.linux.disks import DiskIdentityRecord, is_unstable_name, unstable_name_warning
 from recovery_kits.linux.kernel import explained_by_kernel
-from recovery_kits.linux.obstacles import SEARCH_THREADS, FindsObstacles, StopScope
+from recovery_kits.linux.obstacles import SEARCH_THREADS, FindsObstacles, StopScope, TerminatesBystanders
 from recovery_kits.linux.write_stall import max_stall_ms, report_stall
+from recovery_kits.sdk.bystanders import Bystander
 from recovery_kits.sdk.output import read_output
 
 PROBE_FILE = ".kagemusha-check"
@@ -91,7 +93,9 @@ class MountState:
         return self.ours is not None and self.top is self.ours
 
 
-class FilesystemKit(Kit[FilesystemParameters], ProvidesStorage, FindsObstacles, HasDiskFormat):
+class FilesystemKit(
+    Kit[FilesystemParameters], ProvidesStorage, FindsObstacles, TerminatesBystanders, HasDiskFormat
+):
     """Recovery kit that mounts one filesystem, such as /dev/nvme1n1p1 on /mnt/DIR1, on the active node."""
 
     kind = "filesystem"
@@ -233,6 +237,12 @@ class FilesystemKit(Kit[FilesystemParameters], ProvidesStorage, FindsObstacles, 
         if mount is None:
             return []
         return await find_obstacles(mount, scope, is_block_device=self.parameters.is_block_device)
+
+    async def find_bystanders(self, scope: StopScope) -> list[Bystander]:
+        """Return the processes outside the applications that keep the filesystem or a nested mount busy."""
+        mounts = (await self._require_state("validate")).inside
+        pids = {pid for kit in scope.members for pid in kit.processes()}
+        return await SEARCH_THREADS.run(lambda: find_bystanders(mounts, pids)) if mounts else []
 
     async def relies_on(self) -> list[Same]:
         """Return the users and groups that own the mount point and its direct entries.

@@ -7,16 +7,20 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
 import sys
 import time
 from pathlib import Path
 
 from recovery_kits.contract import CommandFailed, Tools
+from recovery_kits.filesystem.holders import SPARED
 from recovery_kits.filesystem.mounts import read_mounts, top_mount
+from recovery_kits.sdk.bystanders import Bystander
 from recovery_kits.sdk.output import read_output
 
 _RETRY_INTERVAL_S = 0.1
+_HOLDER_LINE = re.compile(r"^(\d+)\t(.*)\t(.*)\t(.*)$", re.MULTILINE)
 _IMPORT_ROOT = str(Path(__file__).parents[2])  # Lets the subprocess import this package from a source tree.
 _EXCLUSIVE_OPEN_SCRIPT = """
 import os, sys
@@ -125,10 +129,15 @@ async def _signal_holders(number: signal.Signals | None, mount_point: str, tools
     except (CommandFailed, OSError) as problem:
         tools.log(f"cannot determine which processes use {mount_point}: {problem}")
         return []
-    holders = [line.strip() for line in printed.splitlines()]
-    if number is not None:
-        for holder in holders:
+    holders = list[str]()
+    signalled = list[Bystander]()
+    for pid, name, user, usage in _HOLDER_LINE.findall(printed):
+        holder = f"{pid} {name} {usage}"
+        holders.append(holder)
+        if number is not None and not usage.endswith(SPARED):
             tools.log(f"sent {number.name} to process {holder}, which keeps {mount_point} busy")
+            signalled.append(Bystander(int(pid), name, user))
+    tools.planned_stops.report_terminated(tools.tag, signalled)
     return holders
 
 

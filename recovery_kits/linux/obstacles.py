@@ -1,4 +1,4 @@
-"""The interface with which a built-in kit predicts that its resource cannot be stopped."""
+"""The interfaces with which a built-in kit predicts that its stop will fail or terminate processes."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import Any
 
 from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import Finding, Kit
+from recovery_kits.sdk.bystanders import Bystander
 
 SEARCH_TIMEOUT_S = 2.0
 # Hung searches must not occupy the default executor's threads, which the kits' actions need.
@@ -34,6 +35,14 @@ class FindsObstacles(ABC):
 
         Only a certain finding prevents a move. An exception counts as an uncertain finding.
         """
+
+
+class TerminatesBystanders(ABC):
+    """An additional base class for a kit whose stop terminates processes outside the service."""
+
+    @abstractmethod
+    async def find_bystanders(self, scope: StopScope) -> list[Bystander]:
+        """Return the processes that `remove` would terminate now, without any side effect."""
 
 
 async def unusable_stop_programs(*programs: Path) -> list[Finding]:

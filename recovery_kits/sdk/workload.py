@@ -7,6 +7,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from agent.core.enums import Action
+from recovery_kits.sdk.bystanders import Bystander
 
 
 class Workload(NamedTuple):
@@ -35,3 +36,6 @@ class PlannedStops:
 
     def report_kill(self, tag: str) -> None:
         """Report that a resource's application was killed, which raises an alarm during planned work."""
+
+    def report_terminated(self, tag: str, processes: Collection[Bystander]) -> None:
+        """Report the processes that a resource's stop has signalled, also in a stop that was not planned."""

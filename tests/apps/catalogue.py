@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
+from tests.apps import sftp_example
+
 
 @dataclass(frozen=True, kw_only=True)
 class Application:
@@ -296,6 +298,25 @@ echo write_enable=YES >>/etc/vsftpd.conf""",
     read=_FTP,
 )
 
+_SFTP = (
+    "sftp -b - -P 2222 -i /mnt/disk/alice -o ConnectTimeout=10 -o StrictHostKeyChecking=yes"
+    " -o UserKnownHostsFile=/mnt/disk/known_hosts -o HostKeyAlias=files alice@$HOST"
+)
+# Unlike in the manual, the standby also generates a host key, which the client must never be offered.
+SFTP = Application(
+    packages=("openssh-server", "openssh-client", "openssh-sftp-server"),
+    files=sftp_example.FILES,
+    setup=f"{sftp_example.ACCOUNTS}\n{sftp_example.DIRECTORIES}",
+    units=("sftp",),
+    data=("/srv/sftp",),
+    port=2222,
+    initialize=f"""cd /mnt/disk; ssh-keygen -q -t ed25519 -N '' -f alice
+{sftp_example.START}
+echo "files $(cat /srv/sftp/keys/host_ed25519.pub)" >known_hosts""",
+    write=f'echo $VALUE >/tmp/file; echo "put -f /tmp/file $VALUE" | {_SFTP}',
+    read=f"cd $(mktemp -d); echo 'get *' | {_SFTP} >/dev/null; cat *",
+)
+
 _WIKI = f"{CURL} http://$HOST:8081/doku.php"
 # The package keeps its templates and plugins in the data directory.
 DOKUWIKI = Application(
@@ -466,6 +487,7 @@ APPLICATIONS = {
     "bind": BIND,
     "openldap": OPENLDAP,
     "vsftpd": VSFTPD,
+    "sftp": SFTP,
     "dokuwiki": DOKUWIKI,
     "radicale": RADICALE,
     "shop": SHOP,

@@ -21,6 +21,22 @@ class SwitchoverReport(AnswerReport, frozen=True, kw_only=True):
     is_barred: bool = False  # A switchover that names the first standby would be refused as well.
 
 
+class ProcessView(msgspec.Struct, frozen=True, kw_only=True):
+    """A process on a node. Its arguments are omitted, because they may contain secrets."""
+
+    pid: int
+    program: str
+    user: str  # The name of a local account, or else the user ID.
+
+
+class BystandersReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The processes outside a hierarchy that use its data, and that its stop will therefore terminate."""
+
+    node: str | None = None  # The owner of the hierarchy.
+    processes: list[ProcessView] = []  # It is also empty if the owner cannot be searched.
+    text: str = ""  # The warning for the operator, if there are any processes.
+
+
 class SequenceReport(msgspec.Struct, frozen=True, kw_only=True):
     """The progress of a start or stop of all hierarchies and pools."""
 

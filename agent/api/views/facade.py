@@ -27,8 +27,10 @@ from agent.api.reports import (
     TimelinesReport,
 )
 from agent.api.reports.balancers import BALANCERS
+from agent.api.reports.commands import BystandersReport
 from agent.api.reports.plans import InterruptionView
 from agent.api.reports.topology import TopologyReport
+from agent.api.views.bystanders import bystanders_report
 from agent.api.views.cluster import hierarchy_view, node_view
 from agent.api.views.console import console_report
 from agent.api.views.events import event_view, event_views, source_view
@@ -36,6 +38,7 @@ from agent.api.views.plan import (
     interruption_views,
     plan_report,
     to_incident,
+    with_bystanders,
     with_client_impact,
     with_obstacles,
     with_readiness,
@@ -284,8 +287,16 @@ class Facade:
             forecast.remarks,
             quorum_loss=forecast.quorum_loss,
         )
+        if plan_request.event != "node-lost":  # The processes of a lost node are gone anyway.
+            moved = (item.hierarchy for item in report.hierarchies if item.before not in {None, item.after})
+            report = with_bystanders(report, await asyncio.gather(*map(self.bystanders, moved)))
         report = with_obstacles(report, await planner.find_obstacles(incident))
         return with_readiness(report, self.status(), await planner.check_targets(incident))
+
+    async def bystanders(self, name: str) -> BystandersReport:
+        """Return the other processes that the stop of a hierarchy will terminate."""
+        owner, found = await self._services.planner.find_bystanders(HierarchyId(name))
+        return bystanders_report(name, owner, found)
 
     async def forecast_votes(self, text: str, name: str) -> VoteForecast:
         """Return the effect on the votes of applying the configuration `text`, from the file `name`."""

@@ -9,6 +9,7 @@ from msgspec import structs
 
 from agent.api.analysis.timeline import TimedStep, action_steps, steps_until_owned
 from agent.api.reports import EventView, PlannedHierarchy, PlanReport, PlanStep, PlanWanted, StatusReport
+from agent.api.reports.commands import BystandersReport
 from agent.api.reports.plans import ENDLESS_MS, InterruptionView
 from agent.api.views.events import event_view
 from agent.core.effects import Notice
@@ -117,6 +118,12 @@ def with_obstacles(report: PlanReport, obstacles: Sequence[Obstacle]) -> PlanRep
         f"The stop on the owner may fail: {obstacle}." for obstacle in obstacles if not obstacle.certain
     ]
     return structs.replace(report, obstacles=describe_certain(obstacles), remarks=[*remarks, *report.remarks])
+
+
+def with_bystanders(report: PlanReport, searches: Sequence[BystandersReport]) -> PlanReport:
+    """Add to a plan the processes that its moves will terminate."""
+    remarks = [f"{found.text[0].upper()}{found.text[1:]}." for found in searches if found.text]
+    return structs.replace(report, remarks=[*remarks, *report.remarks])
 
 
 def _assumptions(simulation: SimulationResult) -> list[str]:

@@ -14,6 +14,7 @@ from agent.cli import exits
 from agent.cli.common import client_interface
 from agent.cli.common.config_file import load_error_hint, load_file
 from agent.cli.common.host_checks import run_host_checks
+from agent.cli.common.jobs import describe_configured_jobs
 from agent.cli.common.proxy_warnings import find_proxy_warnings
 from agent.cli.common.resync_estimate import describe_coarse_bitmaps, describe_full_resync
 from agent.cli.common.upgrade_warnings import describe_script_probes, find_upgrade_warnings
@@ -58,6 +59,7 @@ def show_doctor(options: Namespace, extend: Callable[[Config, DoctorReport], Non
     report = asyncio.run(_build_report(config_to_check(node, config), node))
     if not is_worker(node, config):
         report.notes.extend(describe_script_probes(config, options.socket))
+        report.notes.extend(describe_configured_jobs(config, node))
         report.rows[:0] = [
             _warning_row(check, finding)
             for check, find in (("trusted-proxies", find_proxy_warnings), ("upgrade", find_upgrade_warnings))

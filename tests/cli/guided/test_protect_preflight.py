@@ -1,4 +1,4 @@
-"""Tests what the plan of `kage protect` finds: other writers, jobs, a lack of room, owners and votes."""
+"""Tests what the plan of `kage protect` finds: other writers, a lack of room, owners and votes."""
 
 from __future__ import annotations
 
@@ -13,8 +13,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from agent.cli.guided import host
-from agent.cli.guided.protect import jobs, preflight, tree_copy, writers
+from agent.cli.guided.protect import preflight, tree_copy, writers
 from agent.cli.guided.protect.application import Application
 from agent.cli.guided.protect.migration import STAGING_DIRECTORY, require_room
 from agent.cli.guided.protect.tree_copy import TreeCopy, Usage, measure
@@ -23,6 +22,7 @@ from agent.services.hosts import system
 from agent.services.hosts.messages import HostReport
 from agent.system import procfs
 from recovery_kits.filesystem.mounts import parse_mountinfo
+from tests.apps import sftp_example
 
 # Unlike Python's mmap, the C library keeps no descriptor of a mapped file.
 MAP = """import ctypes; file = os.open("data/file", os.O_RDWR)
@@ -155,7 +155,6 @@ def test_owner_with_another_id_is_refused_and_a_missing_one_is_noted(
     uid = tmp_path.stat().st_uid
     assert system.local_accounts()["user root"] == 0
     monkeypatch.setattr(system, "local_accounts", lambda: {"user app": uid, "user other": uid + 1})
-    monkeypatch.setattr(jobs, "describe_jobs", lambda *_: [])
 
     def check(accounts: dict[str, int]) -> list[str]:
         usages, reports = {str(tmp_path): Usage(0, 0)}, {"b": HostReport(accounts=accounts)}
@@ -188,29 +187,14 @@ def test_plan_notes_that_a_takeover_would_lack_quorum(
     assert [note.rpartition(". ")[2] for note in notes] == [remedy] * bool(remedy)
 
 
-def test_plan_names_the_unprotected_jobs_that_use_the_data(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for name, text in {
-        "script": "#!/bin/sh\nrm /srv/data/old",
-        "etc/cron.d/as-owner": "*/5 * * * * app php cron.php",
-        "etc/cron.d/by-script": f"@daily root {tmp_path}/script",
-        "etc/cron.d/unrelated": "# /srv/data\n0 1 * * * root ls /srv/data2 /old/srv/data app",
-        "etc/cron.daily/by-path": "#!/bin/sh\ntar c /srv/data",
-        "var/spool/cron/crontabs/app": "0 1 * * * true",
-    }.items():
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text(text)
-    services = "\n\n".join(
-        f"TriggeredBy={name}.timer\nUser=\nExecStart={{ argv[]=find {path} ; }}"
-        for name, path in (("clean", "/srv/data"), ("named", "/srv/data"), ("other", "/srv"))
-    )
-    monkeypatch.setattr(jobs, "ROOT", tmp_path)
-    monkeypatch.setattr(host, "systemctl", Mock(side_effect=["clean.service", services]))
-    monkeypatch.setattr(host, "is_running", lambda _: True)
-    (note,) = jobs.describe_jobs(["/srv/data"], ["app"], ["named.timer"])
-    names = note.partition(": ")[2].partition(". ")[0].split(", ")
-    assert [Path(name).name for name in names] == ["as-owner", "by-script", "by-path", "app", "clean.timer"]
+@pytest.mark.parametrize(
+    ("unit", "points_to_example"), [("ssh.service", True), ("sshd.socket", True), ("dbus.service", False)]
+)
+def test_refusal_of_the_hosts_sshd_points_to_the_sftp_example(unit: str, *, points_to_example: bool) -> None:
+    application = Mock(unit_names=[unit], paths=[])
+    with pytest.raises(StepError, match="is needed on every node") as refusal:
+        preflight.inspect_host(Mock(), application, "a")
+    assert (sftp_example.PAGE in refusal.value.hint) == points_to_example
 
 
 def test_part_of_a_directory_is_found_at_its_mount_point_in_a_container():
@@ -259,12 +243,10 @@ def test_writer_in_a_container_is_found_by_a_path_that_this_host_lacks(tmp_path,
     assert list(uses) == [("writes to /in-container/rows", True)]
 
 
-def test_files_and_jobs_of_root_are_not_attributed_to_the_application(tmp_path, monkeypatch):
+def test_files_of_root_are_not_attributed_to_the_application(tmp_path, monkeypatch):
     monkeypatch.setattr(Path, "lstat", lambda _: SimpleNamespace(st_uid=0, st_gid=53))
     monkeypatch.setattr(system, "local_accounts", lambda: {"user root": 0, "group app": 53})
-    monkeypatch.setattr(jobs, "describe_jobs", lambda _paths, users, _protected: users)
-    cluster, usages = Mock(resources=lambda _: []), {str(tmp_path): Usage(0, 0)}
-    assert preflight.require_movable_data(cluster, Application(name="absent"), usages, {}) == []
+    assert preflight._find_owners([str(tmp_path)]) == {"group app": 53}
 
 
 def test_filesystem_that_reports_no_inodes_has_enough_of_them(tmp_path, monkeypatch):

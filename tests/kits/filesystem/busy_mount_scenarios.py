@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import os
+from dataclasses import replace
 from functools import partial
+from unittest.mock import Mock, patch
 
 import psutil
 
+from recovery_kits.filesystem import bystanders
+from recovery_kits.linux.obstacles import StopScope
+from recovery_kits.sdk.bystanders import Bystander
 from tests.kits.filesystem.sandbox import (
     IGNORES_SIGTERM,
     MountSandbox,
@@ -49,6 +54,33 @@ async def holders_get_sigterm_first(place: MountSandbox) -> None:
         assert polite.wait(10) == 0
     assert cleaned.exists()
     assert any(f"sent SIGTERM to process {polite.pid} sh cwd" in line for line in place.lines)
+
+
+@scenario
+async def predicted_bystanders_are_those_that_the_stop_terminates(place: MountSandbox) -> None:
+    sh("mount", "--make-rshared", "/")
+    stay = "sh -c 'echo; exec sleep 600'"
+    for script, user in (
+        (f"exec {stay}", "root"),
+        (f"exec setpriv --reuid 54321 {stay}", "54321"),
+        (f"exec unshare --mount --propagation slave {stay}", "root"),
+        (f"exec unshare --mount --propagation private {stay}", ""),
+        (f"cd /; exec {stay}", ""),
+    ):
+        kit = place.tmpfs(holders_grace_ms=LONG_GRACE_MS)
+        stops = Mock()
+        kit.tools = replace(kit.tools, planned_stops=stops)
+        await kit.restore()
+        # The holder is a child of this process, and would therefore count as a probe of the agent.
+        with place.holder(script) as process, patch.object(bystanders, "with_relatives", set):
+            await until(partial(_sleeps, psutil.Process(process.pid)))
+            expected = [Bystander(process.pid, "sleep", user)] if user else []
+            assert await kit.find_bystanders(StopScope()) == expected, script
+            application = Mock(processes=lambda pid=process.pid: [pid])
+            assert await kit.find_bystanders(StopScope([application])) == [], script
+            await kit.remove()
+        reported = [item for call in stops.report_terminated.call_args_list for item in call.args[1]]
+        assert reported == expected, script
 
 
 @scenario

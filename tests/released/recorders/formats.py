@@ -74,6 +74,7 @@ from recovery_kits.haproxy.discovery import DiscoveredBackend
 from recovery_kits.haproxy.overrides import Override
 from recovery_kits.haproxy.runtime_state import Drain, Placement, RuleOverride
 from recovery_kits.haproxy.updates import member_names
+from recovery_kits.sdk.bystanders import Bystander
 from tests.released.samples import samples
 from tests.released.schema import schema
 
@@ -232,6 +233,8 @@ FORMATS: dict[str, Any] = {
     "sign-outs request": sign_outs._Entries,
     "sign-outs response": sign_outs._Entries,
     "conditions response": list[ConditionView],
+    "stop-bystanders request": str,
+    "stop-bystanders response": list[Bystander],
     "stop-obstacles request": list[str],
     "stop-obstacles response": list[stop_obstacles.Obstacle],
     "takeover-needs request": str,

@@ -25,7 +25,7 @@ from agent.cli.common.goals import out_of_service, resource_stopped
 from agent.cli.common.polling import Observation, pending
 from agent.cli.guided import host
 from agent.cli.guided.claim import Claim
-from agent.cli.guided.protect import advice, preflight, storage, tables
+from agent.cli.guided.protect import advice, jobs, preflight, storage, tables
 from agent.cli.guided.protect.cluster import Cluster, Plan, RejectedError
 from agent.cli.guided.protect.discovery import Discovery
 from agent.cli.guided.protect.engines import ENGINES
@@ -187,6 +187,7 @@ class Growth:
         preflight.require_working(cluster, application, cluster.me)
         usages = {path: measure(Path(path)) for path in application.paths}
         notes = preflight.require_movable_data(cluster, application, usages, reports)
+        notes += jobs.describe_unmanaged_jobs(cluster, application)
         notes += require_plausible_source(cluster, name, application.paths, self._standbys)
         notes += advice.describe_data_packages(list(map(Path, application.paths)), application.uses)
         codes = ("missing-source", "missing-mount-point", "hidden-files")

@@ -8,7 +8,7 @@ from itertools import islice
 from pathlib import Path
 
 from agent.cli.guided import host
-from agent.cli.guided.protect import context_mount, database, jobs, trial, writers
+from agent.cli.guided.protect import context_mount, database, trial, writers
 from agent.cli.guided.protect.application import Application
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.protect.migration import require_room
@@ -19,6 +19,7 @@ from agent.core.phrases import message
 from agent.services.hosts import directories, system
 from agent.services.hosts.messages import HostReport, Inspect
 from agent.services.hosts.mirror_setup import mount_point
+from agent.system.manual import page
 
 MAX_OWNED_ENTRIES = 1_000  # The readiness check compares the owners of as many entries of a directory.
 
@@ -30,7 +31,10 @@ def inspect_host(cluster: Cluster, application: Application, node: str) -> HostR
         text = Sentence(
             message("mistake-system-unit", name=name), cli=f"{node}: {name} is needed on every node"
         )
-        raise StepError(text, Sentence(message("hint-own-units")), field="units")
+        is_ssh = Path(name).stem in {"ssh", "sshd"}
+        example = page("examples/sftp/README.md")
+        hint = message("hint-second-sshd", page=example) if is_ssh else message("hint-own-units")
+        raise StepError(text, Sentence(hint), field="units")
     try:
         report = cluster.change_host(node, request)
     except StepError as error:
@@ -115,7 +119,10 @@ def require_attached_data(cluster: Cluster, application: Application) -> list[st
 
 
 def require_movable_data(
-    cluster: Cluster, application: Application, usages: Mapping[str, Usage], reports: Mapping[str, HostReport]
+    cluster: Cluster,  # noqa: ARG001 (part of the released interface)
+    application: Application,
+    usages: Mapping[str, Usage],
+    reports: Mapping[str, HostReport],
 ) -> list[str]:
     """Raise StepError unless the directories in `usages` can move without a loss, and return the notes."""
     if (root := mount_point(application.name)).is_mount():
@@ -130,13 +137,7 @@ def require_movable_data(
         for path, usage in usages.items()
         if usage.linked
     ]
-    notes += context_mount.describe(root, list(usages))
-    users = [account.removeprefix("user ") for account in owners if account.startswith("user ")]
-    protected = [
-        *application.unit_names,
-        *(table.get("unit", "") for _, _, table in cluster.resources("systemd")),
-    ]
-    return notes + jobs.describe_jobs(list(usages), users, protected)
+    return notes + context_mount.describe(root, list(usages))
 
 
 def describe_missing_votes(cluster: Cluster) -> list[str]:

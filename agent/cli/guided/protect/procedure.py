@@ -33,6 +33,7 @@ from agent.cli.guided.protect import (
     following,
     former_hold,
     health_check,
+    jobs,
     preflight,
     storage,
     tables,
@@ -432,6 +433,7 @@ class Procedure:
         entries = [*application.compare, *application.uses, *table.get("compare", ()), *table.get("uses", ())]
         data = [*map(Path, self._data), *advice.list_mount_points(self._cluster, self._name)]
         notes = advice.describe_data_packages(data, entries)
+        notes += jobs.describe_unmanaged_jobs(self._cluster, application)
         return notes + (self._proposals.describe(entries) if data or application.units else [])
 
     def _notes(self) -> Iterator[str]:

@@ -1,0 +1,73 @@
+"""Asks the owner of a hierarchy which other processes its stop will terminate.
+
+Invariants:
+- The result only informs the operator. No move that the agents start, and no failover, waits for it.
+- A search that fails or times out finds nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from agent.comm.rpc import Method, PeerRpc, PeerUnavailableError, json_of
+from agent.core.enums import PeerStanding, Phase
+from agent.core.ids import HierarchyId, Tag
+from agent.core.node import Node
+from agent.core.protocol_version import BYSTANDERS_VERSION
+from recovery_kits.contract import Kit, KitError
+from recovery_kits.linux.obstacles import SEARCH_TIMEOUT_S, StopScope, TerminatesBystanders
+from recovery_kits.sdk.bystanders import Bystander
+
+MAX_BYSTANDERS = 500  # The limit keeps the response within one message.
+
+FIND_BYSTANDERS = Method(
+    "stop-bystanders", json_of(HierarchyId), json_of(list[Bystander]), SEARCH_TIMEOUT_S + 1.0
+)
+
+_log = logging.getLogger(__name__)
+
+
+class BystanderSearch:
+    """Both roles of the search: the node that received the request, and the owner."""
+
+    def __init__(self, node: Node, kits: Callable[[], Mapping[Tag, Kit[Any]]], rpc: PeerRpc) -> None:
+        self._node = node
+        self._kits = kits
+        self._rpc = rpc
+        rpc.register(FIND_BYSTANDERS, self._search)
+
+    async def find(self, name: HierarchyId) -> list[Bystander]:
+        """Return the processes on the owner that use the hierarchy's data, but are not part of it."""
+        context = self._node.context
+        owner = context.authority.register(name).owner if name in context.machines else None
+        if owner == context.state.me:
+            return await self._search(name)
+        if owner is None or owner not in context.state.peers:
+            return []
+        is_alive = context.peer_status(owner) is PeerStanding.ALIVE
+        if not is_alive or context.state.peers[owner].vocabulary < BYSTANDERS_VERSION:
+            return []
+        try:
+            return await self._rpc.call(owner, FIND_BYSTANDERS, name)
+        except PeerUnavailableError as error:
+            _log.info("Cannot ask %s for the other users of the data of %s: %s", owner, name, error)
+            return []
+
+    async def _search(self, name: HierarchyId) -> list[Bystander]:
+        machine = self._node.context.machines.get(name)
+        if machine is None or machine.phase is not Phase.RUNNING:
+            return []
+        kits = self._kits()
+        members = [kits[tag] for tag in machine.state.resources if tag in kits]
+        found = set[Bystander]()
+        try:
+            async with asyncio.timeout(SEARCH_TIMEOUT_S):
+                for kit in reversed(members):  # The bind mounts come last, and have most of the users.
+                    if isinstance(kit, TerminatesBystanders):
+                        found.update(await kit.find_bystanders(StopScope(members)))
+        except (KitError, OSError, ValueError) as error:
+            _log.info("The search for other users of the data of %s is incomplete: %r", name, error)
+        return sorted(found)[:MAX_BYSTANDERS]

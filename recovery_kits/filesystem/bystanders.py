@@ -1,0 +1,46 @@
+"""Predicts which processes outside a service the unmount of its filesystem will terminate.
+
+Invariant: the search reads only what the kernel reports without waiting for a disk. It therefore misses a
+process that has only mapped a file.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+
+from agent.system import procfs
+from recovery_kits.filesystem.applications import with_relatives
+from recovery_kits.filesystem.holders import has_open_files, identify
+from recovery_kits.filesystem.mounts import Mount, read_mounts
+from recovery_kits.sdk.bystanders import Bystander
+
+
+def find_bystanders(mounts: Sequence[Mount], application_pids: Collection[int]) -> list[Bystander]:
+    """Return the users of `mounts` that will outlive the applications. Call this in a worker thread."""
+    # The agent's descendants include the probes that write to the filesystem.
+    own = with_relatives({*application_pids, os.getpid()})
+    others = [pid for pid in procfs.list_pids() if pid != 1 and pid not in own]
+    found = set[Bystander]()
+    for mount in mounts:
+        users = [pid for pid in others if has_open_files(pid, mount)]
+        # The kit signals all users of a busy mount, and none if the first unmount succeeds.
+        if any(_blocks_unmount(pid, mount) for pid in users):
+            for pid in users:
+                with suppress(OSError, ValueError):  # The process has exited.
+                    found.add(identify(pid))
+    return sorted(found)
+
+
+def _blocks_unmount(pid: int, mount: Mount) -> bool:
+    """Return whether a process uses `mount` itself or a copy to which its unmount propagates."""
+    try:
+        copies = read_mounts(str(pid))
+    except OSError:
+        return False  # The process has exited.
+    return any(
+        copy.id == mount.id or (mount.shared and (copy.shared or copy.master))
+        for copy in copies
+        if (copy.device_number, copy.root) == (mount.device_number, mount.root)
+    )
