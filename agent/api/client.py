@@ -44,7 +44,7 @@ from agent.api.reports import (
     VersionView,
 )
 from agent.api.reports.balancers import PoolReport
-from agent.api.reports.commands import SequenceReport, SwitchoverReport
+from agent.api.reports.commands import BystandersReport, SequenceReport, SwitchoverReport
 from agent.api.reports.evidence import Evidence, EvidenceReport
 from agent.api.reports.mirrors import MirrorReport
 from agent.api.transport.caller import caller_headers
@@ -306,6 +306,10 @@ class AgentClient:
             body,
             checks_target=node is not None and not force,
         )
+
+    def bystanders(self, name: str) -> BystandersReport:
+        """Return the processes that a stop will terminate. Raise `NotOffered` if the agent is too old."""
+        return self._get(f"/v1/hierarchies/{_path_segment(name)}/bystanders", BystandersReport)
 
     def switch_over(self, name: str, *, term: int | None = None) -> SwitchoverReport:
         """Move a running hierarchy to its best ready standby. Raise `NotOffered` if the agent is too old."""

@@ -10,12 +10,24 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from importlib import import_module
 from io import TextIOWrapper
+from pathlib import Path
 
 from agent.api.errors import ApiError, Unreachable
 from agent.cli import exits
 from agent.cli.common.requirements import unmet_requirement
 from agent.cli.parser import parse_arguments
 from agent.system.environment_file import read_variables, select_variables
+
+# The handlers that can make the agent unmount a filesystem, which terminates every process that is in it.
+_STOPPING_HANDLERS = (
+    "operate.service",
+    "operate.leave:",
+    "operate.maintenance:",
+    "operate.drill:",
+    "operate.tasks:",
+    "guided.protect.",
+    "guided.unprotect.",
+)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -40,6 +52,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         is_query_process = argv is None and options.run.startswith("show.")
         with _exempt_from_collection() if is_query_process else nullcontext():
             handler = _load_handler(options.run)
+        _leave_working_directory(options, owns_process=argv is None)
         code = handler(options)
         sys.stdout.flush()
     except KeyboardInterrupt:
@@ -98,6 +111,20 @@ def _adopt_agent_environment(handler: str) -> None:
         if variables := read_variables()[0]:
             is_administrator = handler.startswith(("guided.aws.", "lab."))
             os.environ.update(select_variables(variables, os.environ, with_credentials=not is_administrator))
+
+
+def _leave_working_directory(options: Namespace, *, owns_process: bool) -> None:
+    """Change to the root directory if the command can stop a service, and make its paths absolute first."""
+    if not (owns_process and options.run.startswith(_STOPPING_HANDLERS)):
+        return
+
+    def anchor(value: object) -> object:
+        if isinstance(value, list):
+            return list(map(anchor, value))
+        return value.absolute() if isinstance(value, Path) else value
+
+    vars(options).update({name: anchor(value) for name, value in vars(options).items()})
+    os.chdir("/")
 
 
 def _find_undecodable(value: object) -> str:

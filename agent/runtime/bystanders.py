@@ -22,6 +22,7 @@ from recovery_kits.linux.obstacles import SEARCH_TIMEOUT_S, StopScope, Terminate
 from recovery_kits.sdk.bystanders import Bystander
 
 MAX_BYSTANDERS = 500  # The limit keeps the response within one message.
+MAX_CONCURRENT_SEARCHES = 2  # A plan asks about every hierarchy, and must leave room for other requests.
 
 FIND_BYSTANDERS = Method(
     "stop-bystanders", json_of(HierarchyId), json_of(list[Bystander]), SEARCH_TIMEOUT_S + 1.0
@@ -37,10 +38,19 @@ class BystanderSearch:
         self._node = node
         self._kits = kits
         self._rpc = rpc
+        self._slots = asyncio.Semaphore(MAX_CONCURRENT_SEARCHES)
         rpc.register(FIND_BYSTANDERS, self._search)
 
     async def find(self, name: HierarchyId) -> list[Bystander]:
         """Return the processes on the owner that use the hierarchy's data, but are not part of it."""
+        try:
+            async with asyncio.timeout(FIND_BYSTANDERS.timeout_s), self._slots:
+                return await self._ask_owner(name)
+        except (PeerUnavailableError, TimeoutError) as error:
+            _log.info("Cannot ask the owner of %s for the other users of its data: %r", name, error)
+            return []
+
+    async def _ask_owner(self, name: HierarchyId) -> list[Bystander]:
         context = self._node.context
         owner = context.authority.register(name).owner if name in context.machines else None
         if owner == context.state.me:
@@ -50,11 +60,7 @@ class BystanderSearch:
         is_alive = context.peer_status(owner) is PeerStanding.ALIVE
         if not is_alive or context.state.peers[owner].vocabulary < BYSTANDERS_VERSION:
             return []
-        try:
-            return await self._rpc.call(owner, FIND_BYSTANDERS, name)
-        except PeerUnavailableError as error:
-            _log.info("Cannot ask %s for the other users of the data of %s: %s", owner, name, error)
-            return []
+        return await self._rpc.call(owner, FIND_BYSTANDERS, name)
 
     async def _search(self, name: HierarchyId) -> list[Bystander]:
         machine = self._node.context.machines.get(name)

@@ -40,7 +40,7 @@ from agent.api.reports import (
     StatusReport,
     TimelineReport,
 )
-from agent.api.reports.commands import SwitchoverReport
+from agent.api.reports.commands import BystandersReport, SwitchoverReport
 from agent.api.reports.evidence import EvidenceReport
 from agent.api.reports.topology import TopologyReport
 from agent.api.routes.backend import Backend
@@ -214,6 +214,12 @@ class ClusterEndpoints:
                 with_timeout(self.explain),
                 "Explain why each node runs or does not run a hierarchy",
                 list[ExplanationView],
+            ),
+            Operation(
+                f"{hierarchy}/bystanders",
+                with_timeout(self.bystanders),
+                "List the other processes that the stop of a hierarchy will terminate",
+                BystandersReport,
             ),
             console_post(
                 f"{hierarchy}/in-service", self.in_service, "Start or move a hierarchy", body=InServiceBody
@@ -489,6 +495,10 @@ class ClusterEndpoints:
         return to_json(
             [ExplanationView(**msgspec.structs.asdict(explanation)) for explanation in explanations]
         )
+
+    async def bystanders(self, request: Request) -> Response:
+        name = self._require_hierarchy(request.path_params["name"]).name
+        return to_json(await self._reports.bystanders(name))
 
     async def metrics(self, _request: Request) -> Response:
         status = self._reports.status()

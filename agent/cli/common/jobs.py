@@ -41,7 +41,7 @@ SEARCH_TIMEOUT_S = 10.0
 _CRON_FILES = ("etc/crontab", "etc/cron.*/[!.]*", "var/spool/cron/*", "var/spool/cron/crontabs/*")
 _CRON_LINE = re.compile(r"(?m)^[ \t]*(?:@\w+|[\d*]\S*(?:[ \t]+\S+){4})[ \t]+((\S+).*)")
 _CRON_VARIABLE = re.compile(r"(?m)^[ \t]*(\w+)[ \t]*=[ \t]*(.*)")
-_GUARD = re.compile(r"\bkage\b[^;&|\n]*\sis-active\b|\bmountpoint\s")
+_GUARD = re.compile(r"\bkage\b[^;&|\n]*\sis-active\b|\bmountpoint( +-\S+)* +[\"'$/]")
 _ACTIVE_TARGET = "kagemusha-active@"
 _JOB_PROPERTIES = ("TriggeredBy", "User", "WorkingDirectory", "ExecStart", "ExecCondition", "ExecStartPre")
 _TIES = ("PartOf", "BindsTo", "Requisite")

@@ -1,4 +1,4 @@
-"""Warns on stderr that a command's planned work has killed an application."""
+"""Warns on stderr that a command's planned work has killed an application, or terminated other processes."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ class KillReporter:
         self._since_time = time.time() - elapsed_s
 
     def report(self) -> None:
-        """Print a warning for each application that was killed."""
+        """Print a warning for each application that was killed, and for the other terminated processes."""
         try:
-            history = self._client.history(HistoryQuery(severity="alarm"))
+            history = self._client.history(HistoryQuery(severity="warning"))
         except ApiError:
             return  # The command's result does not depend on the events.
         for event in events_since(history, self._since_time):
-            if (event.phrase or {}).get("id") == "planned-kill":
+            if (event.phrase or {}).get("id") in {"planned-kill", "processes-terminated"}:
                 print_error(f"warning: on {event.node}, {event.text}")

@@ -16,6 +16,7 @@ from agent.api.analysis.verdict import verdict_headline
 from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView, MoveReport, StatusReport
 from agent.cli import exits
+from agent.cli.common import bystanders
 from agent.cli.common.goals import Goal, in_service_on, observe
 from agent.cli.common.kills import KillReporter
 from agent.cli.common.moves import MoveWatcher
@@ -40,6 +41,8 @@ def leave(options: Namespace) -> int:
     kills = KillReporter(client)
     revocable = not _is_stop_command()
     is_forced = options.force or not revocable
+    if revocable:  # A shutdown terminates every process, and must not wait for the search.
+        bystanders.warn_before_moves(client, (view for view in before.hierarchies if view.name in goals))
     response = client.depart(
         keep_quorum=True,
         check_targets=not is_forced,

@@ -13,6 +13,7 @@ from agent.api.analysis.lookup import find_hierarchy
 from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView, MoveReport, StatusReport
 from agent.cli import exits
+from agent.cli.common import bystanders
 from agent.cli.common.drain import describe_pending_instances
 from agent.cli.common.goals import (
     Goal,
@@ -49,6 +50,8 @@ def _set_maintenance(
         return exits.USAGE
     client = AgentClient(options.socket)
     evacuation = _Evacuation(client, options.name) if move else None
+    if evacuation is not None:
+        bystanders.warn_before_moves(client, evacuation.departing)
     kills = KillReporter(client)
     response = client.maintain(options.name, for_ms=for_ms, why=reason, stop=stop, move=move)
     if not response.accepted:
@@ -100,6 +103,7 @@ class _Evacuation:
         )
         self._client = client
         self._is_repeated = is_repeated
+        self.departing = [view for view in before.hierarchies if view.owner == node and not view.maintenance]
         for view in before.hierarchies:
             is_starting = node in view.nodes and phase_on(view, view.owner or "") == "starting"
             if view.owner == node or (is_repeated and is_starting):

@@ -27,6 +27,7 @@ from agent.api.errors import NotOffered
 from agent.api.reports import AnswerReport, HierarchyView, MoveReport, StatusReport
 from agent.api.reports.commands import SwitchoverReport
 from agent.cli import exits
+from agent.cli.common import bystanders
 from agent.cli.common.goals import (
     Goal,
     await_hierarchy,
@@ -72,6 +73,15 @@ def switch_over(options: Namespace) -> int:
         return refuse(
             options, f"{name} is {verdict_headline(hierarchy)}", not_running_hint(status, hierarchy)
         )
+    if options.node != hierarchy.owner:
+        endangered = bystanders.find_bystanders(client, name)
+        if not options.force and (shell := bystanders.find_own_shell(endangered, status)):
+            reason = (
+                f"the move would terminate the shell that runs this command, {shell.program} "
+                f"(PID {shell.pid}), because it uses the data of {name}"
+            )
+            return refuse(options, reason, "run `cd /` in that shell and repeat the command, or add --force")
+        bystanders.warn(endangered)
     eligible, moves = ranked_standbys(status, hierarchy), MoveWatcher(client, status)
     node = options.node or (eligible[0] if eligible and options.force else None)
     if node is not None:
@@ -142,7 +152,10 @@ def bring_in_service(options: Namespace) -> int:
     client = AgentClient(options.socket)
     goal = in_service_on(options.node)
     if options.node and not options.no_wait:
-        goal = MoveWatcher(client, client.status()).arrival(options.name, options.node)
+        status = client.status()
+        goal = MoveWatcher(client, status).arrival(options.name, options.node)
+        if (hierarchy := find_hierarchy(status, options.name)) and hierarchy.owner != options.node:
+            bystanders.warn_before_moves(client, [hierarchy])
     response = client.bring_in_service(
         options.name,
         options.node,

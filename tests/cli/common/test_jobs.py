@@ -78,6 +78,7 @@ def find_names(*data: str) -> list[str]:
         ("etc/cron.d/job", "@daily root php /var/www/shop/cron.php", True),
         ("etc/cron.d/job", "DATA=/srv/data\n@daily root tar c $DATA", True),
         ("etc/cron.d/job", "@daily root kage is-active shop && ls /srv/data\n@daily app true", True),
+        ("etc/cron.d/job", "@daily app echo the mountpoint is full", True),
         ("etc/cron.daily/job", "#!/bin/sh\ntar c /srv/data", True),
         ("var/spool/cron/crontabs/app", "0 1 * * * true", True),
         ("var/spool/cron/crontabs/app", "MAILTO=alice\n# 0 1 * * * true", False),
