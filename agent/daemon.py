@@ -453,6 +453,7 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path, staging: S
         "agent.services.config_files.follow.standby",
         "agent.services.unfinished_commands",
         "agent.services.outdated_data",
+        "agent.services.missed_addresses",
     ):
         await _import_in_thread(module)
     from agent.api.incidents.reporter import IncidentReporter
@@ -463,6 +464,7 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path, staging: S
     from agent.services.connections.flows import ReplicatedFlows
     from agent.services.connections.tracker import ConnectionTracker
     from agent.services.gateways import GatewayService
+    from agent.services.missed_addresses import MissedAddressMonitor
     from agent.services.outdated_data import OutdatedDataMonitor
     from agent.services.pools.override_sync import OverrideSync
     from agent.services.unfinished_commands import UnfinishedCommands
@@ -512,11 +514,14 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path, staging: S
             is_probed=agent.client_paths.has_worked_here,
         )
         jobs.append(restartable("account drift", account.run))
-        jobs.append(restartable("unused routes", UnusedRoutes(agent.context, agent.aws).run))
-        jobs.append(restartable("store check", partial(agent.store_check.run, agent.readiness.check_soon)))
-        jobs.append(restartable("unfinished commands", UnfinishedCommands(agent.context).run))
-        jobs.append(restartable("backups", partial(services.backups.run, socket_path)))
-        jobs.append(restartable("settings", follower.run))
+        jobs += [
+            restartable("unused routes", UnusedRoutes(agent.context, agent.aws).run),
+            restartable("missed addresses", MissedAddressMonitor(agent.context, agent.run_program).run),
+            restartable("store check", partial(agent.store_check.run, agent.readiness.check_soon)),
+            restartable("unfinished commands", UnfinishedCommands(agent.context).run),
+            restartable("backups", partial(services.backups.run, socket_path)),
+            restartable("settings", follower.run),
+        ]
         jobs.append(
             restartable(
                 "certificates", CertificateMonitor(agent.context, agent.readiness.application_files.scope).run

@@ -18,3 +18,4 @@ class Condition:
     text: Text
     hierarchy: HierarchyId | None = None  # the affected hierarchy or managed pool
     tag: Tag | None = None
+    is_advisory: bool = False  # whether it leaves the health state unchanged, whatever its kind declares

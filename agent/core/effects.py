@@ -303,6 +303,7 @@ class Kind(DeclaredEnum):
     ACCOUNT_DRIFT = "account-drift", 4, Lasting(ends_with="account-ok")
     ACCOUNT_OK = "account-ok", 4, MOMENTARY
     CLIENTS_CUT_OFF = "clients-cut-off", 5, Lasting(health="down", on_owner=True)
+    ADDRESS_MISSED = "address-missed", 7, Lasting(health="down", on_owner=True)
     RESOURCE_SLOW = "resource-slow", 6, Lasting()
     WRITES_STALLED = "writes-stalled", 5, Lasting(health="down", ends_with="writes-resumed", on_owner=True)
     WRITES_RESUMED = "writes-resumed", 5, MOMENTARY

@@ -62,15 +62,17 @@ class Conditions:
         severity: Severity | None = None,
         announce: bool | None = None,
         lifetime_s: float | None = None,
+        is_advisory: bool = False,
     ) -> None:
         """Activate a condition and emit its event, or only update its text if it is already active.
 
         The agent drops the condition when `hierarchy` or `tag` is deleted from the configuration. `severity`
         overrides the declared one. `announce` forces the event if true, and suppresses it if false. With
-        `lifetime_s`, the condition ends by itself unless it is set again within that time.
+        `lifetime_s`, the condition ends by itself unless it is set again within that time. With
+        `is_advisory`, it does not lower the health state.
         """
         # The text is masked now, because the condition may outlast the configuration that has the secret.
-        condition = Condition(kind, subject, _map_strings(text, self._redact), hierarchy, tag)
+        condition = Condition(kind, subject, _map_strings(text, self._redact), hierarchy, tag, is_advisory)
         lasting, now, previous = kind.lasting, boottime_ms(), self.get(kind, subject)
         announced_at = now if previous is None else self._entries[kind, subject].announced_at
         if announce is None:
@@ -116,7 +118,7 @@ def condition_view(condition: Condition, node: str) -> ConditionView:
         node=node,
         kind=condition.kind.value,
         subject=condition.subject,
-        state=condition.kind.lasting.health,
+        state="healthy" if condition.is_advisory else condition.kind.lasting.health,
         service=condition.hierarchy or "",
         text=in_english(text),
         phrase=None if isinstance(text, str) else text,

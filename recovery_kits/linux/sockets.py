@@ -18,7 +18,7 @@ from pathlib import Path
 
 from agent.config.toml.host_port import HostPort
 from agent.system import procfs
-from recovery_kits.linux.netlink import DUMP, request
+from recovery_kits.linux.netlink import DUMP, attributes, request
 
 _MAX_DESCRIPTORS = 1_024  # For each process. A server opens its listeners before its connections.
 _ESTABLISHED = "01"
@@ -26,6 +26,9 @@ _SOCK_DIAG, _BY_FAMILY, _TCP_LISTEN = 4, 20, 10  # NETLINK_SOCK_DIAG, SOCK_DIAG_
 _DIAG_REQUEST = struct.Struct("=BBxxI48x")  # family, protocol, state mask; no address or port filter
 _DIAG_RESPONSE = struct.Struct("!4xH2x16s")  # the socket's local port and address
 _DIAG_SEND_QUEUE = struct.Struct("=4x48s8xI")  # the socket's ID and its unacknowledged bytes
+_DIAG_INODE = struct.Struct("=68xI")  # the socket's inode, after which the attributes begin
+_DIAG_IPV6_ONLY = 11  # INET_DIAG_SKV6ONLY
+_UNCONNECTED = 7  # TCP_CLOSE, which is also the state of a UDP socket without a peer
 # ESTABLISHED, SYN_RECV, FIN_WAIT1, CLOSE_WAIT, LAST_ACK and CLOSING: the peer may still expect data.
 _UNFINISHED = sum(1 << state for state in (1, 3, 4, 8, 9, 11))
 _ORPHAN_INODE = (
@@ -63,6 +66,29 @@ class TcpListener:
     def find_holder(self) -> PortHolder:
         """Search all processes for the one that has the socket open."""
         return _find_holder(self.inode, self.uid)
+
+
+@dataclass(frozen=True)
+class BoundSocket:
+    """A listening TCP socket, or a UDP socket that has no peer."""
+
+    address: str
+    port: int
+    inode: str
+    is_ipv6_only: bool = False  # False if that is unknown.
+
+
+def bound_sockets(protocol: str) -> list[BoundSocket]:
+    """Return the sockets of the protocol "TCP" or "UDP" that accept any peer. Raise OSError on failure."""
+    is_tcp = protocol == "TCP"
+    state = _TCP_LISTEN if is_tcp else _UNCONNECTED
+    try:
+        return list(_query_bound(socket.IPPROTO_TCP if is_tcp else socket.IPPROTO_UDP, state))
+    except FileNotFoundError:  # The kernel lacks `tcp_diag` or `udp_diag`.
+        if is_tcp:
+            return [BoundSocket(found.address, found.port, found.inode) for found in tcp_listeners()]
+        rows = ((*row[1].split(":"), row[9]) for row in _sockets("udp") if int(row[3], 16) == state)
+        return [BoundSocket(_from_hex(host), int(port, 16), inode) for host, port, inode in rows]
 
 
 def port_holders(address: str, port: int) -> list[PortHolder]:
@@ -193,15 +219,28 @@ def listens_on_path(pid: int, path: Path) -> bool:
 
 
 def _listeners() -> Iterator[tuple[bytes, int]]:
-    """Yield the packed address and the port of each listening TCP socket.
+    """Yield the packed address and the port of each listening TCP socket."""
+    for address, port, _ in _query(socket.IPPROTO_TCP, _TCP_LISTEN):
+        yield address, port
+
+
+def _query_bound(protocol: int, state: int) -> Iterator[BoundSocket]:
+    for address, port, content in _query(protocol, state):
+        (inode,) = _DIAG_INODE.unpack_from(content)
+        is_ipv6_only = any(dict(attributes(content[_DIAG_INODE.size :])).get(_DIAG_IPV6_ONLY, b""))
+        yield BoundSocket(str(ip_address(address)), port, str(inode), is_ipv6_only)
+
+
+def _query(protocol: int, state: int) -> Iterator[tuple[bytes, int, bytes]]:
+    """Yield the packed address, the port and the whole description of each socket in a state.
 
     Source: include/uapi/linux/inet_diag.h, `struct inet_diag_req_v2` and `struct inet_diag_msg`.
     """
     for family, size in ((socket.AF_INET, 4), (socket.AF_INET6, 16)):
-        body = _DIAG_REQUEST.pack(family, socket.IPPROTO_TCP, 1 << _TCP_LISTEN)
+        body = _DIAG_REQUEST.pack(family, protocol, 1 << state)
         for response in request(_SOCK_DIAG, _BY_FAMILY, DUMP, body):
             port, address = _DIAG_RESPONSE.unpack_from(response.content)
-            yield address[:size], port
+            yield address[:size], port, response.content
 
 
 def _sockets(*kinds: str) -> Iterator[list[str]]:

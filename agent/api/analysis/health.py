@@ -48,6 +48,8 @@ from agent.system.condition_view import ConditionView
 
 HEALTHY, DEGRADED, UNKNOWN, DOWN = STATES = ("healthy", "degraded", "unknown", "down")  # From best to worst.
 _SHOW_POOLS, _SHOW_NODES = "kage pools", "kage node list"
+# Every node's status shows these conditions of a peer, even if they are no health problem.
+_SHOWN_EVERYWHERE = frozenset({"restart-due", "address-missed"})
 
 
 def with_health(status: StatusReport, evidence: Evidence) -> StatusReport:
@@ -59,11 +61,13 @@ def add_health(status: StatusReport, evidence: Evidence) -> StatusReport:
     """Return a copy of a status report that has verdicts, with the health state and its headlines."""
     health = compute_health(status, evidence)
     hierarchies = [with_problem_headline(status, view, health.problems) for view in status.hierarchies]
-    # A restart that is due on a peer is no health problem, but every node's status shows it.
-    due = [
-        view for view in evidence.conditions if view.kind == "restart-due" and view not in status.conditions
+    advisories = [
+        view
+        for view in evidence.conditions
+        if view.kind in _SHOWN_EVERYWHERE and view.state == HEALTHY and view not in status.conditions
     ]
-    return replace(status, hierarchies=hierarchies, health=health, conditions=[*status.conditions, *due])
+    conditions = [*status.conditions, *advisories]
+    return replace(status, hierarchies=hierarchies, health=health, conditions=conditions)
 
 
 def compute_health(status: StatusReport, evidence: Evidence) -> HealthReport:

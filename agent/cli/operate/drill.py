@@ -13,7 +13,7 @@ from __future__ import annotations
 import sys
 import time
 from argparse import Namespace
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, nullcontext
 
 from msgspec.structs import replace
@@ -86,8 +86,11 @@ def drill(options: Namespace) -> int:
     )
 
 
-def run_drill(options: Namespace) -> DrillReport | int:
-    """Run a drill and return its saved report. If it does not start, print why and return the exit code."""
+def run_drill(options: Namespace, on_arrival: Callable[[], object] | None = None) -> DrillReport | int:
+    """Run a drill and return its saved report. If it does not start, print why and return the exit code.
+
+    `on_arrival` runs between a successful takeover and the switchback.
+    """
     client, screen = AgentClient(options.socket), Screen.for_stdout()
     status = client.status()
     node = options.node or (
@@ -111,7 +114,7 @@ def run_drill(options: Namespace) -> DrillReport | int:
     kills = KillReporter(client)
     with ExitStack() as probing:
         probing.enter_context(probe or nullcontext())
-        response = client.drill(_drill_request(options, node))
+        response = client.drill(_drill_request(options, node, is_inspected=on_arrival is not None))
         if not response.accepted:
             print_error(describe_refusal(response), "`kage status` shows the current state")
             return exits.REFUSED
@@ -119,6 +122,8 @@ def run_drill(options: Namespace) -> DrillReport | int:
         results = _await_test_client(probe, options, results)
         if all(result.reached for result in results):
             probing.close()  # Only the outage of a failed drill lasts until the end of the switchback.
+            if on_arrival is not None:
+                on_arrival()
         if options.back:
             results = [replace(result, returned=_switch_back(client, options, result)) for result in results]
             results = [_with_whole_outage(client, plan.event, result, start_time) for result in results]
@@ -159,8 +164,8 @@ def _with_whole_outage(
     )
 
 
-def _drill_request(options: Namespace, node: str | None) -> DrillWanted:
-    """Build the request that starts the drill. The agents wait for the test client before they undo it."""
+def _drill_request(options: Namespace, node: str | None, *, is_inspected: bool = False) -> DrillWanted:
+    """Build the request that starts the drill. Its undoing awaits the test client or an inspection."""
     return DrillWanted(
         event=options.event,
         name=options.name,
@@ -168,7 +173,7 @@ def _drill_request(options: Namespace, node: str | None) -> DrillWanted:
         force=options.force,
         back=options.back,
         timeout_ms=options.timeout,
-        hold_ms=DRILL_HOLD_MS + (0 if options.client is None else options.timeout),
+        hold_ms=DRILL_HOLD_MS + (options.timeout if is_inspected or options.client is not None else 0),
     )
 
 

@@ -53,6 +53,11 @@ def restart(options: Namespace) -> int:
     return run_steps(client, options, [Step(hierarchy.name, send, _restarted(hierarchy, tags))])
 
 
+def restart_goal(before: HierarchyView, tag: str) -> Goal:
+    """Return the goal of a restart of one resource and its dependents, which begins after `before`."""
+    return _restarted(before, restarted_tags(before, tag))
+
+
 def _restarted(before: HierarchyView, tags: Sequence[str]) -> Goal:
     """Return the goal that the owner has finished a restart that began after `before`, and runs `tags`."""
     name, node, has_begun = before.name, before.owner or "", False

@@ -272,7 +272,12 @@ def _warnings(report: StatusReport, *, with_notes: bool = True) -> list[Row]:
     catalogue, phrases = texts(language()), {view.text: view.phrase for view in report.conditions}
     selected = [text for text in displayed_warnings(report) if with_notes or text not in report.notes]
     shown = [catalogue.render_event(phrases.get(text), text) for text in selected]
-    rows = [Row((Cell(f"warning: {text}", "yellow"),)) for text in shown]
+    advisories = [
+        catalogue.render_event(view.phrase, view.text)
+        for view in report.conditions
+        if (view.kind, view.state) == ("address-missed", "healthy")
+    ]
+    rows = [Row((Cell(f"warning: {text}", "yellow"),)) for text in (*shown, *advisories)]
     rows += [
         Row((Cell(f"note: {catalogue.render_event(view.phrase, view.text)}"),))
         for view in report.conditions

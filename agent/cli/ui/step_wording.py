@@ -18,6 +18,8 @@ TERMINAL_STEPS = {
     "step-export": "NFS export of {paths}",
     "step-vip": "virtual IP address {address}",
     "step-vip-route": "virtual IP address {address} and its VPC route",
+    "step-address-first": "the address starts before {units}, which binds individual addresses",
+    "step-address-restart": "restart of {units}, unless it binds the address by itself",
     "step-link": "failover after the loss of the clients' interface",
     "step-standbys": "standby {nodes}",
     "step-uses": "{files} added to the files that {name} uses",

@@ -125,7 +125,8 @@ function arbiterState({ trouble, pending }) {
 export function Nodes({ model }) {
   const { status } = model;
   const notes = [...(status.conditions ?? []).filter(({ kind, state }) => kind === "restart-due" || (kind === "stray-resource" && state === "healthy")).map(({ text }) => text), ...(status.notes ?? [])];
-  const warnings = status.warnings.filter((warning) => !notes.includes(warning));
+  const advisories = (status.conditions ?? []).filter(({ kind, state }) => kind === "address-missed" && state === "healthy").map(({ text }) => text);
+  const warnings = [...status.warnings.filter((warning) => !notes.includes(warning)), ...advisories];
   const votes = status.hierarchies.find((hierarchy) => hierarchy.authority)?.authority.votes ?? {};
   return html`<h1 class="screen">${t("nodes")}</h1><div class="body">
     <${Scrollable} label=${t("nodes")}><table class="facts"><thead><tr>${["node", "comm", "version", "configuration", "keys"].map((column) => html`<th scope="col" key=${column}>${t(column)}</th>`)}</tr></thead><tbody>

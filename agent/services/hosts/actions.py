@@ -22,6 +22,7 @@ from agent.services.hosts.messages import (
     Inspect,
     ListDisks,
     ListRuns,
+    ListSockets,
     Measure,
     Prepare,
     PrepareMirror,
@@ -33,6 +34,7 @@ from agent.services.hosts.messages import (
 from agent.services.hosts.record import load_record, move_journal_path, save_record
 from agent.system.devices import list_devices
 from recovery_kits.systemd import guard
+from recovery_kits.systemd.listening import inspect_coverage
 from recovery_kits.systemd.unit import QUERY_ERRORS
 
 
@@ -51,7 +53,7 @@ def _dispatch(request: HostRequest, state_dir: Path) -> HostReport:
     match request:
         case Inspect():
             return _inspect(request, state_dir)
-        case ListDisks() | Survey() | Measure():
+        case ListDisks() | Survey() | Measure() | ListSockets():
             return _survey(request)
         case PrepareMirror():
             _prepare_mirror(request, state_dir)
@@ -76,7 +78,10 @@ def _require_application_units(request: HostRequest) -> None:
             raise HostError(f"{unit} is needed on every node", "name only the application's own units")
 
 
-def _survey(request: ListDisks | Survey | Measure) -> HostReport:
+def _survey(request: ListDisks | Survey | Measure | ListSockets) -> HostReport:
+    if isinstance(request, ListSockets):
+        inspection = inspect_coverage(system.run_async, request.units, request.address)
+        return HostReport(coverage=asyncio.run(inspection))
     if isinstance(request, Measure):
         return HostReport(sizes=data_size.measure_directories(request.directories))
     disks = mirror_setup.list_free_disks()

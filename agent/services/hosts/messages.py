@@ -11,6 +11,7 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
+from agent.system.address_coverage import Coverage
 from agent.system.run_record import Line, RunRecord
 
 TIMEOUT_S = 900.0  # A request may have to stop a database, or to rebuild the initramfs.
@@ -48,6 +49,12 @@ class Inspect(Request, frozen=True, kw_only=True, tag="inspect"):
 
 class Measure(Request, frozen=True, kw_only=True, tag="measure"):
     """A request to determine the size of the directories. An agent before 0.6.0 rejects it."""
+
+
+class ListSockets(Request, frozen=True, kw_only=True, tag="list-sockets"):
+    """A request to determine where the units listen. An agent before 0.7.0 rejects it."""
+
+    address: str  # The virtual IP address at which clients expect them.
 
 
 class ListDisks(Request, frozen=True, kw_only=True, tag="list-disks"):
@@ -153,6 +160,7 @@ HostRequest = (
     GuidedRequest
     | Inspect
     | Measure
+    | ListSockets
     | ListDisks
     | Survey
     | PrepareMirror
@@ -227,6 +235,7 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     units: dict[str, UnitState] = {}
     disk: DiskState | None = None
     sizes: dict[str, DataSize] = {}  # The result of `Measure`, by directory.
+    coverage: Coverage | None = None  # The result of `ListSockets`.
     free_disks: list[DiskState] = []  # The result of `ListDisks` and `Survey`.
     unit_names: list[str] = []  # The applications' services, for `Survey`.
     running_units: list[str] = []  # Those of `unit_names` that run. An agent before 0.6.0 reports none.

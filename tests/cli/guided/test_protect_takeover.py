@@ -10,11 +10,12 @@ from unittest.mock import Mock
 import pytest
 
 from agent.api.reports import DrilledHierarchy, DrillReport, PlanWanted
-from agent.cli.guided.protect import takeover
+from agent.cli.guided.protect import coverage, takeover
 from agent.cli.guided.steps import StepError
 from agent.runtime.comparison import host_names
 from agent.services.hosts import actions
-from agent.services.hosts.messages import Inspect
+from agent.services.hosts.messages import HostReport, Inspect
+from agent.system.address_coverage import Coverage, Listener, UnitSockets
 from tests.api.example_reports import hierarchy, move_plan, status
 
 
@@ -26,7 +27,9 @@ def cluster(tmp_path, monkeypatch):
     mounts = [("groupware", "data", {"mount_point": str(tmp_path)})] * 2
     client = SimpleNamespace(status=status, host=lambda *_: SimpleNamespace(host_name="ip-10-0-2-5.internal"))
     options = Namespace(json=False, yes=True)
-    return Mock(me="db-01", options=options, client=client, outdated=[], resources=lambda *_, **__: mounts)
+    cluster = Mock(me="db-01", options=options, client=client, outdated=[], resources=lambda *_, **__: mounts)
+    cluster.hierarchy.return_value = {}
+    return cluster
 
 
 def use_terminal(monkeypatch, answer, is_terminal=True):
@@ -34,9 +37,10 @@ def use_terminal(monkeypatch, answer, is_terminal=True):
 
 
 def fake_drill(monkeypatch, root, written, reached=True):
-    def run_drill(options):
+    def run_drill(options, on_arrival):
         assert (options.node, options.back, options.force) == ("db-02", True, False)
         create(root, written)
+        on_arrival()
         planned = move_plan(PlanWanted(event=options.event, name=options.name)).hierarchies[0]
         result = DrilledHierarchy(planned=planned, reached=reached, text="no answer", out_ms=900, returned="")
         return DrillReport(event=options.event, name=options.name, start_time=0, hierarchies=[result])
@@ -161,3 +165,36 @@ def test_takeover_test_is_offered_only_to_operator_on_terminal(
 ):
     use_terminal(monkeypatch, answer, is_terminal)
     assert takeover.offer_test(Namespace(yes=yes, json=False)) is expected
+
+
+@pytest.mark.parametrize(
+    ("listening", "node"),
+    [
+        (["vip", "vip", "vip"], ""),
+        (["vip", "own"], "db-02"),
+        (["vip", "starting", "own"], "db-02"),
+        (["vip", "starting", "vip", "vip"], ""),
+        (["vip", "vip", "own"], "db-01"),
+        (["vip", "older agent", "vip"], ""),
+    ],
+)
+def test_takeover_test_fails_if_the_units_miss_the_address_after_either_move(
+    cluster, tmp_path, monkeypatch, capsys, listening, node
+):
+    def list_sockets(_node, request):
+        if (state := listening.pop(0)) == "older agent":
+            raise StepError("unknown request")
+        addresses = {"vip": [request.address], "own": ["10.0.1.5"], "starting": []}[state]
+        listeners = [Listener(protocol="UDP", address=address, port=67) for address in addresses]
+        unit = UnitSockets(unit="dhcp.service", listeners=listeners, is_starting=state == "starting")
+        return HostReport(coverage=Coverage(address=request.address, units=[unit]))
+
+    cluster.options.vip = "10.1.0.10"
+    cluster.hierarchy.return_value = {"resource": {"dhcp": {"kit": "systemd", "unit": "dhcp.service"}}}
+    cluster.change_host = list_sockets
+    monkeypatch.setattr(coverage, "configured_addresses", lambda *_: ["10.1.0.10"])
+    monkeypatch.setattr(coverage, "POLL_INTERVAL_S", 0)
+    fake_drill(monkeypatch, tmp_path, "other")
+    assert takeover.run_test(cluster, "groupware") == bool(node)
+    assert (f"dhcp.service on {node} listens on UDP port 67" in capsys.readouterr().err) == bool(node)
+    assert listening == []

@@ -143,7 +143,7 @@ def test_console_gets_the_result_of_the_test(
 
 
 def test_console_shows_no_success_if_the_test_does_not_start(cluster, read_record, monkeypatch):
-    monkeypatch.setattr(takeover, "run_drill", lambda _: exits.REFUSED)
+    monkeypatch.setattr(takeover, "run_drill", lambda *_: exits.REFUSED)
     assert takeover.run_test(cluster, "groupware") == exits.REFUSED
     assert read_record().outcome == "needs-attention"
     monkeypatch.setattr(takeover, "find_ready_standby", lambda *_: (None, []))

@@ -90,6 +90,8 @@ class Plan:
     roll_back: Callable[[], Sequence[str]] = tuple  # Runs after a failed step, and describes the state.
     kind: str = PROTECT  # The kind of the operation's record.
     recheck: Callable[[], object] = tuple  # Raises StepError if the hosts have changed since the planning.
+    # Returns the faults and the notes about the addresses at which the units do not listen on the owner.
+    check_addresses: Callable[[str], tuple[list[str], list[str]]] = lambda _owner: ([], [])
 
 
 class Cluster:

@@ -5,8 +5,8 @@ The commit point is the configuration change that makes the units resources.
 Invariants:
 - Whatever can be checked is checked before the first change.
 - The units are committed only after they have answered on this node, unless they join a hierarchy elsewhere.
-- A running unit is restarted only if its data moves. Without a mirror, a new hierarchy gets standbys only
-  after this node has adopted the units.
+- A running unit is restarted only if its data moves, or as `address_order` describes. Without a mirror, a new
+  hierarchy gets standbys only after this node has adopted the units.
 - A rollback never stops an application that works, and releases the standbys only after this node.
 """
 
@@ -39,7 +39,8 @@ from agent.cli.guided.protect import (
     tables,
     trial,
 )
-from agent.cli.guided.protect.address import plan_address
+from agent.cli.guided.protect.address import configured_addresses, plan_address
+from agent.cli.guided.protect.address_order import AddressOrder
 from agent.cli.guided.protect.cluster import Cluster, Plan, RejectedError
 from agent.cli.guided.protect.discovery import Discovery
 from agent.cli.guided.protect.engines import ENGINES
@@ -119,14 +120,16 @@ class Procedure:
         """Verify the prerequisites, and return the plan."""
         cluster, application, standbys = self._cluster, self._application, self._all_nodes[1:]
         self._reports = reports = self._verify()
+        order = AddressOrder(cluster, application, self._address, active=self._active)
+        address_steps = order.plan()
         link_steps, link_notes = plan_link(cluster, self._name) if self._has_clients else ([], [])
         steps = [
             *([self._storage.step()] if self._storage else []),
             *(self._standby_step(node, report) for node, report in reports.items() if node != self._active),
-            *self._unit_steps(),
+            *self._unit_steps(may_restart=order.may_restart),
             *self._comparison_steps(),
             *self._exports.steps(self._all_nodes),
-            *self._address.steps,
+            *address_steps,
             *self._outside.steps,
             *link_steps,
             *database.remaining_steps(cluster, self._name, application.standalone_server),
@@ -152,12 +155,14 @@ class Procedure:
                 *(health_check.describe_effect(cluster, self._discovery) if sets_check else ()),
                 *self._advice(),
                 *self._exports.describe_confinement(),
+                *order.notes,
                 *self._outside.notes,
                 *link_notes,
             ],
             closing_notes=self._result_notes,
             roll_back=self._roll_back,
             recheck=self._recheck,
+            check_addresses=order.find_problems,
         )
 
     def _recheck(self) -> None:
@@ -295,7 +300,7 @@ class Procedure:
         summary = Sentence(message("step-prepare", node=node))
         return Step(summary, partial(self._prepare, node), mark="~", detail=Paragraph(*lines))
 
-    def _unit_steps(self) -> Iterator[Step]:
+    def _unit_steps(self, *, may_restart: bool) -> Iterator[Step]:
         cluster, application = self._cluster, self._application
         summary = message(
             "step-units", units=application.unit_names or self._discovery.named, name=self._name
@@ -318,7 +323,7 @@ class Procedure:
             )
         elif stopped := [unit.name for unit in application.units if not unit.state.running]:
             summary = message("step-units-started", step=summary, units=stopped)
-        elif application.units:
+        elif application.units and not may_restart:
             summary = message("step-units-adopted", step=summary)
         detail = Paragraph(toml=self._unit_tables())
         yield Step(Sentence(summary), self._commit, done=not application.units, detail=detail)
@@ -409,8 +414,8 @@ class Procedure:
         self._cluster.change_host(node, replace(self._application.revert_request(), states=states))
 
     def _describe_missing_address(self) -> list[str]:
-        parts = ((self._address.tables, self._address.steps), (self._outside.tables, self._outside.steps))
-        absent = [step for text, steps in parts if text not in self._cluster.text for step in steps]
+        absent = [] if configured_addresses(self._cluster, self._name) else list(self._address.steps)
+        absent += self._outside.steps if self._outside.tables not in self._cluster.text else ()
         missing = ", ".join(step.summary for step in absent if not step.done)
         return [f"The address for clients is still missing: {missing}."] if missing else []
 

@@ -64,7 +64,9 @@ def report_result(cluster: Cluster, plan: Plan) -> int:
         for resource in view.resources
         if (state := resource.nodes[owner]).why or state.state not in {"ISP", "ISU"}
     ]
-    if address is not None and plan.port is not None and owner == cluster.me:
+    missed, address_notes = plan.check_addresses(owner)
+    faults += missed
+    if address is not None and plan.port is not None and owner == cluster.me and not missed:
         faults += _connection_faults(address, plan.port)
     if requested(options) and plan.port is not None and owner == cluster.me:
         faults += _connection_faults(node_address(cluster, owner), plan.port)
@@ -83,7 +85,7 @@ def report_result(cluster: Cluster, plan: Plan) -> int:
     untested = [standby.node for standby in standbys if is_untested(standby.service)]
     target = f" --node {untested[0]}" if untested and len(standbys) > 1 else ""
     text += "" if problems or options.test else f" Test it: kage switchover {name}{target}"
-    notes = [*plan.closing_notes, *find_host_named_data(cluster, view).describe()]
+    notes = [*plan.closing_notes, *address_notes, *find_host_named_data(cluster, view).describe()]
     notes += describe_firewalls(cluster, view, plan.port)
     notes += describe_stranded_files(cluster, name)
     if any(not step.done for step in plan.steps) and cluster.resources("filesystem", of=name):

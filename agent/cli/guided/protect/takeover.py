@@ -23,6 +23,7 @@ from agent.cli.common.standby import best_standby, find_ready_standby
 from agent.cli.guided import recording
 from agent.cli.guided.protect.address import node_address
 from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.protect.coverage import AddressCheck
 from agent.cli.guided.steps import StepError
 from agent.cli.operate.drill import run_drill
 from agent.cli.ui.sentences import Sentence
@@ -126,7 +127,11 @@ def run_test(cluster: Cluster, name: str) -> int:
     before = data.counterparts(hosts)
     drill = {"event": "in-service", "name": name, "node": standby, "back": True, "yes": True}
     unused = {"client": None, "force": False, "skip_in_maintenance": False}
-    report = run_drill(Namespace(**vars(options) | drill | unused))
+    addresses = AddressCheck(cluster, name)
+    missed = addresses.describe_misses(view.owner or cluster.me)
+    report = run_drill(
+        Namespace(**vars(options) | drill | unused), lambda: missed.extend(addresses.describe_misses(standby))
+    )
     if not isinstance(report, DrillReport):
         recording.record_test_result([], [Sentence(message("result-test-refused", name=name))], [])
         return report
@@ -134,6 +139,7 @@ def run_test(cluster: Cluster, name: str) -> int:
     problems += [
         f"the switchback failed: {result.returned}" for result in report.hierarchies if result.returned
     ]
+    problems += missed or addresses.describe_misses(view.owner or cluster.me)
     if used := [path for path, changed in data.counterparts(hosts).items() if before.get(path) != changed]:
         problems.append(
             f"on {standby}, the application used {min(used)} instead of its existing data; {REMEDY}"
