@@ -514,9 +514,10 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path, staging: S
             is_probed=agent.client_paths.has_worked_here,
         )
         jobs.append(restartable("account drift", account.run))
+        missed_addresses = MissedAddressMonitor(agent.context, agent.readiness.run_command)
         jobs += [
             restartable("unused routes", UnusedRoutes(agent.context, agent.aws).run),
-            restartable("missed addresses", MissedAddressMonitor(agent.context, agent.run_program).run),
+            restartable("missed addresses", missed_addresses.run),
             restartable("store check", partial(agent.store_check.run, agent.readiness.check_soon)),
             restartable("unfinished commands", UnfinishedCommands(agent.context).run),
             restartable("backups", partial(services.backups.run, socket_path)),

@@ -52,6 +52,7 @@ from agent.decoding import decode_json
 from agent.pools.reports import PoolShown
 from agent.pools.start_order import Together
 from agent.services.config_files import messages as config_files
+from agent.services.config_files.follow import messages as following
 from agent.services.hosts import messages as hosts
 from agent.system import procfs
 from agent.system.instance_lock import is_restarting
@@ -214,6 +215,13 @@ class AgentClient:
         client._timeout_s += config_files.TIMEOUT_S  # noqa: SLF001
         body = msgspec.json.encode({"node": node, "request": request})
         return client._post_command("/v1/files", body, config_files.FileReport)  # noqa: SLF001
+
+    def preview_files(self, node: str, request: following.PreviewRequest) -> following.Preview:
+        """Have `node` describe or judge settings. Raise `NotOffered` if the local agent is too old."""
+        client = copy.copy(self)
+        client._timeout_s += following.TIMEOUT_S  # noqa: SLF001
+        body = msgspec.json.encode({"node": node, "request": request})
+        return client._post_command("/v1/files/preview", body, following.Preview)  # noqa: SLF001
 
     def explain(self, name: str) -> list[ExplanationView]:
         """Return each node's reason for running or not running a hierarchy.

@@ -11,8 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterator, Mapping
-from functools import partial
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from agent.core.effects import Kind, Severity
@@ -21,6 +20,7 @@ from agent.core.phrases import Phrase, message
 from agent.runtime.context import ServiceContext
 from agent.system.address_coverage import ENTRY_POINT_KITS, Listener
 from recovery_kits import registry
+from recovery_kits.contract import Run
 from recovery_kits.linux.listeners import list_listeners
 from recovery_kits.systemd.listening import inspect_coverage, serves_without_unit
 from recovery_kits.systemd.unit import QUERY_ERRORS
@@ -59,9 +59,9 @@ class _Result(NamedTuple):
 class MissedAddressMonitor:
     """Keeps a condition for each virtual IP address on this node that no socket covers."""
 
-    def __init__(self, context: ServiceContext, run_program: Callable[..., Awaitable[str]]) -> None:
+    def __init__(self, context: ServiceContext, run: Run) -> None:
         self._context = context
-        self._run = partial(run_program, env={})
+        self._run = run
         self._results = dict[_Target, _Result]()
 
     async def run(self) -> None:

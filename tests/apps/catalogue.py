@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 
 from tests.apps import sftp_example
 
@@ -19,6 +20,9 @@ class Application:
     debconf: str = ""  # The answers to the packages' questions.
     files: Mapping[str, str] = field(default_factory=dict)  # Written on both nodes, by path.
     setup: str = ""  # Runs on both nodes before the units start.
+    # If this is set, the standby gets only this script instead of `files` and `setup`, and one
+    # `kage protect --follow` must make it ready.
+    bare_standby: str | None = None
     units: tuple[str, ...]  # `check` applies to the first one.
     data: tuple[str, ...] = ()  # The directories for `kage protect --data`.
     port: int
@@ -302,11 +306,14 @@ _SFTP = (
     "sftp -b - -P 2222 -i /mnt/disk/alice -o ConnectTimeout=10 -o StrictHostKeyChecking=yes"
     " -o UserKnownHostsFile=/mnt/disk/known_hosts -o HostKeyAlias=files alice@$HOST"
 )
+_SFTP_UNIT = "/etc/systemd/system/sftp.service"
 # Unlike in the manual, the standby also generates a host key, which the client must never be offered.
 SFTP = Application(
     packages=("openssh-server", "openssh-client", "openssh-sftp-server"),
     files=sftp_example.FILES,
     setup=f"{sftp_example.ACCOUNTS}\n{sftp_example.DIRECTORIES}",
+    bare_standby=f"cat >{_SFTP_UNIT} <<'END'\n{sftp_example.FILES[_SFTP_UNIT]}\nEND\n"
+    f"{sftp_example.ACCOUNTS}\n{sftp_example.DIRECTORIES}",
     units=("sftp",),
     data=("/srv/sftp",),
     port=2222,
@@ -426,6 +433,56 @@ install -m 644 -o tomcat /mnt/disk/orders.war /var/lib/tomcat10/webapps""",
     read=_ORDERS,
 )
 
+# The archive moves with the database, as the plan proposes. Its settings are in /etc.
+TOMCAT_WITH_MARIADB = Application(
+    packages=("tomcat10", "mariadb-server", "libmariadb-java", "curl"),
+    files={
+        "/tmp/orders/index.jsp": """<%@ page import="java.sql.*" session="false" %><%
+Class.forName("org.mariadb.jdbc.Driver");
+try (Connection database = DriverManager.getConnection(System.getProperty("orders.database"))) {
+    Statement statement = database.createStatement();
+    String value = request.getQueryString();
+    if (value != null) statement.execute("INSERT INTO stored VALUES ('" + value + "')");
+    for (ResultSet rows = statement.executeQuery("SELECT value FROM stored"); rows.next(); )
+        out.println(rows.getString(1));
+}
+%>""",
+    },
+    setup="""install -D /usr/share/java/mariadb-java-client.jar /tmp/orders/WEB-INF/lib/mariadb.jar
+/usr/bin/python3 -m zipfile -c /var/lib/tomcat10/webapps/orders.war /tmp/orders/*
+echo 'orders.database=jdbc:mariadb://127.0.0.1/orders?user=app&password=secret' \
+    >>/etc/tomcat10/catalina.properties""",
+    bare_standby="",
+    units=("tomcat10", "mariadb"),
+    data=("/var/lib/tomcat10/webapps",),
+    port=8080,
+    check="http://:{port}/orders/",
+    initialize="""mariadb -e "CREATE DATABASE orders; CREATE TABLE orders.stored (value text);
+GRANT ALL ON orders.* TO app@localhost IDENTIFIED BY 'secret'" """,
+    write=f"{_ORDERS}?$VALUE --output /dev/null",
+    read=_ORDERS,
+)
+
+_DHCP = f"/usr/bin/python3 {Path(__file__).with_name('dhcp_client.py')} $HOST /mnt/disk/leases"
+# The server binds each address that its interface has when it starts.
+KEA = Application(
+    packages=("kea-dhcp4-server",),
+    files={
+        "/etc/kea/kea-dhcp4.conf": """{"Dhcp4": {
+    "interfaces-config": {"interfaces": ["eth0"], "dhcp-socket-type": "udp"},
+    "lease-database": {"type": "memfile"},
+    "subnet4": [{"id": 1, "subnet": "10.0.3.0/24", "pools": [{"pool": "10.0.3.20 - 10.0.3.250"}]}]
+}}"""
+    },
+    bare_standby="",
+    units=("kea-dhcp4-server",),
+    data=("/var/lib/kea",),
+    port=67,
+    check="",
+    write=f"{_DHCP} $VALUE",
+    read=_DHCP,
+)
+
 # The function prints the result of a JSON-RPC request, and fails with the API's error.
 _ZABBIX_API = f"""auth=null
 call() {{
@@ -459,6 +516,7 @@ $ZBX_SERVER_PORT = '10051';""",
 echo DBPassword=secret >>/etc/zabbix/zabbix_server.conf
 chown root:www-data /etc/zabbix/zabbix.conf.php; chmod 640 /etc/zabbix/zabbix.conf.php
 a2enconf zabbix-frontend-php""",
+    bare_standby=_CREATE_CLUSTER,
     units=("apache2", "zabbix-server", "postgresql@15-main"),
     port=80,
     check="http://:{port}/zabbix/index.php",
@@ -492,5 +550,7 @@ APPLICATIONS = {
     "radicale": RADICALE,
     "shop": SHOP,
     "tomcat": TOMCAT,
+    "tomcat-mariadb": TOMCAT_WITH_MARIADB,
     "zabbix": ZABBIX,
+    "kea": KEA,
 }

@@ -149,8 +149,11 @@ class Site:
             self._write_files(node, {"/etc/hostname": node})
             self.require(node, f"hostname {node}; echo 127.0.1.1 {node} >>/etc/hosts")
         if node != WITNESS:
-            self._write_files(node, self.application.files)
-            self.require(node, self.application.setup or "true")
+            setup = self.application.bare_standby if node == STANDBY else None
+            if setup is None:
+                self._write_files(node, self.application.files)
+                setup = self.application.setup
+            self.require(node, setup or "true")
             if self.units:
                 self.require(node, f"systemctl enable {self.units}")
 
@@ -196,6 +199,7 @@ class Site:
         words = [f"{unit}.service" for unit in application.units]
         words += [f"--data {directory}" for directory in application.data]
         words += [f"--check {application.check.format(port=application.port)}"] if application.check else []
+        words += ["--follow"] if application.bare_standby is not None else []
         words += [f"--name {name} --mirror /dev/none --vip {virtual_ip} --yes", *more]
         return self.guided(f"protect {' '.join(words)}")
 

@@ -61,7 +61,8 @@ class Trial:
         if site.application.initialize:
             site.require(OWNER, f"systemctl start {site.units}\n{site.application.initialize}")
         observed = observe(self._hierarchy)
-        site.require(STANDBY, f"systemctl start {site.units}")  # Debian starts what it installs.
+        start = site.require if site.application.bare_standby is None else site.run
+        start(STANDBY, f"systemctl start {site.units}")  # Debian starts what it installs.
         self._announce(f"installed; it opens {len(observed.paths)} files")
         return damages.candidates(self._hierarchy, observed)
 
@@ -77,6 +78,8 @@ class Trial:
         hierarchy.expect_ready("kage protect")
         if result.code and not hierarchy.baseline.code:
             self._report.add_failure(f"kage protect exited with {result.code}: {_last_lines(result)}")
+        if hierarchy.baseline.code and site.application.bare_standby is not None:
+            raise StepError(f"one kage protect has not prepared the standby: {hierarchy.baseline.output}")
         if hierarchy.baseline.code:  # Follow the usual remedy, so that the false alarm hides no damage.
             site.run(OWNER, "kage ready --copy --yes")
             hierarchy.baseline = hierarchy.ready()

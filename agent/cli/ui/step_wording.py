@@ -23,6 +23,7 @@ TERMINAL_STEPS = {
     "step-link": "failover after the loss of the clients' interface",
     "step-standbys": "standby {nodes}",
     "step-uses": "{files} added to the files that {name} uses",
+    "step-give-settings": "settings of {node} copied to {nodes}",
     "step-follow": "changed settings of {name} follow to the standbys",
     "step-no-follow": "changed settings of {name} no longer follow to the standbys",
     "step-backup": "a backup every {every}, keeping {keep}, which reach back {reach}",

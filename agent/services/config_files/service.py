@@ -34,6 +34,7 @@ from agent.runtime.context import ServiceContext
 from agent.runtime.fingerprint import HostFacts
 from agent.services.config_files import disk, images, survey
 from agent.services.config_files.descriptions import describe_error, differs_inside
+from agent.services.config_files.follow.preview import SettingsPreview
 from agent.services.config_files.messages import (
     MAX_FILE_BYTES,
     TIMEOUT_S,
@@ -73,6 +74,7 @@ class ConfigFiles:
         self._facts = HostFacts(readiness.run_command)
         self._offered = dict[str, set[str]]()  # the files of the latest manifest, by hierarchy
         self.surveyor = Surveyor(context, readiness)
+        self.preview = SettingsPreview(context, readiness.packages)
         self.search = FileSearch(
             context,
             self.surveyor,

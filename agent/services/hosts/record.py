@@ -42,5 +42,10 @@ def pending_settings_path(state_dir: Path, hierarchy: str) -> Path:
     return state_dir / "protect" / f"{hierarchy}.settings"
 
 
+def pending_preparation_path(state_dir: Path, hierarchy: str) -> Path:
+    """Return the file that lists the new units whose settings `kage protect` has yet to give the standbys."""
+    return state_dir / "protect" / f"{hierarchy}.unprepared"
+
+
 def _path(state_dir: Path, hierarchy: str) -> Path:
     return state_dir / "hosts" / f"{hierarchy}.json"

@@ -13,7 +13,12 @@ from pathlib import Path
 
 from agent.services.hosts import detached, directories, system
 from agent.services.hosts.messages import Delegate, HostError, HostRecord, HostReport, Retire
-from agent.services.hosts.record import load_record, pending_settings_path, save_record
+from agent.services.hosts.record import (
+    load_record,
+    pending_preparation_path,
+    pending_settings_path,
+    save_record,
+)
 from agent.system.atomic_file import replace_file
 from agent.system.unit_properties import split_list
 from recovery_kits.systemd import guard
@@ -97,6 +102,7 @@ def forget(state_dir: Path, hierarchy: str) -> HostRecord:
     }
     move_record_path(state_dir, hierarchy).unlink(missing_ok=True)
     pending_settings_path(state_dir, hierarchy).unlink(missing_ok=True)
+    pending_preparation_path(state_dir, hierarchy).unlink(missing_ok=True)
     save_record(state_dir, hierarchy, HostRecord())
     return record
 

@@ -215,6 +215,8 @@ FORMATS: dict[str, Any] = {
     "follow-now request": str,
     "follow-file request": following.Query,
     "follow-file response": FileContent,
+    "follow-preview request": following.PreviewRequest,
+    "follow-preview response": following.Preview,
     "staged-files/NAME.committed": StagedSet,
     "host request": HostRequest,
     "host response": HostReport,

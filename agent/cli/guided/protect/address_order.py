@@ -92,7 +92,8 @@ class AddressOrder:
         self._tags |= {unit.name: unit.tag for unit in application.units}
         # A database binds only the addresses in its settings, for which the plan has a note of its own.
         self._databases = {unit.name for unit in application.units if unit.server}
-        self._databases |= {table.get("unit") for _, _, table in cluster.resources(*ENGINES, of=self._name)}
+        servers = cluster.resources(*ENGINES, of=self._name)
+        self._databases |= {table["unit"] for _, _, table in servers if "unit" in table}
         self._started = {
             unit.name for unit in application.units if application.directories or not unit.state.running
         }

@@ -8,24 +8,30 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Collection, Iterable, Iterator
-from itertools import islice
+from contextlib import suppress
+from itertools import chain, islice
 from pathlib import Path
 
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.ui.sentences import Sentence
 from agent.core.phrases import message
 from agent.executor.data_placement import resolve
+from agent.runtime.comparison.discovery import read_properties
 from agent.runtime.comparison.links import find_named_paths
 from agent.runtime.comparison.packaged_data import find_packaged_files, find_spellings
 from agent.runtime.comparison.packages import PackageDatabase
-from agent.runtime.comparison.scope import Scope, is_leftover
-from agent.runtime.comparison.usage import code_directory
+from agent.runtime.comparison.scope import Scope, is_host_wide, is_leftover
+from agent.runtime.comparison.usage import code_directory, is_archive
+from agent.runtime.essentials import holdings
+from agent.runtime.essentials.observations import find_archive, is_scratch
+from agent.runtime.essentials.units import PROPERTIES
 from agent.services.hosts.messages import HostError
 from agent.services.hosts.system import run_async
 from agent.system.text import is_nameable, shell_word
-from recovery_kits.systemd.unit import QUERY_ERRORS
+from recovery_kits.systemd.unit import QUERY_ERRORS, query_unit
 
 MAX_SAMPLED_FILES = 50  # If packages own this many files of a directory, they are taken to own all.
+_UNIT_PROPERTIES = ("Id", "WorkingDirectory", "ReadWritePaths", *PROPERTIES, *holdings.PROPERTIES)
 
 
 def list_mount_points(cluster: Cluster, name: str) -> list[Path]:
@@ -98,7 +104,9 @@ class CodeProposals:
         paths = list(map(Path, entries))
         settings = scope.expand(path for path in paths if path.is_relative_to("/etc"))
         named = [path for path in find_named_paths(map(Path, settings)) if os.path.exists(path)]  # noqa: PTH110
-        directories = {code_directory(resolve(path)) for path in (*paths, *named) if not scope.moves(path)}
+        directories = {
+            _content_directory(resolve(path)) for path in (*paths, *named) if not scope.moves(path)
+        }
         return sorted(
             directory
             for directory in directories - self._proposed
@@ -106,6 +114,36 @@ class CodeProposals:
             and not directory.is_relative_to("/usr")  # Such a directory also serves the host.
             and not scope.accepts(str(directory))
         )
+
+
+def list_served(units: Iterable[str], observed: Iterable[Path]) -> list[str]:
+    """Return the `observed` files, and the archives of code that units have open or may deploy.
+
+    A server that has unpacked an archive does not open it again, so its own directories are searched, too.
+    """
+
+    def find_archives(unit: str) -> list[str]:
+        properties = asyncio.run(read_properties(run_async, unit, _UNIT_PROPERTIES))
+        pids = asyncio.run(query_unit(run_async, unit)).pids()
+        archives = holdings.find_holdings(properties, pids).archives
+        for place in (properties["WorkingDirectory"], *properties["ReadWritePaths"].split()):
+            directory = Path("/", place.lstrip("!+-"))
+            if not is_host_wide(directory):
+                found = chain(directory.glob("*.[we]ar"), directory.glob("*/*.[we]ar"))
+                archives += map(str, islice(found, MAX_SAMPLED_FILES))
+        return archives
+
+    served = [find_archive(file) or str(file) for file in observed if not file.is_relative_to("/etc")]
+    for unit in units:
+        with suppress(HostError, *QUERY_ERRORS):
+            served += find_archives(unit)
+    return served
+
+
+def _content_directory(path: Path) -> Path | None:
+    """Return the directory of one application's code or content that contains a path, or None."""
+    is_deployed = is_archive(path.name) and not is_host_wide(path.parent) and not is_scratch(str(path))
+    return code_directory(path) or (path.parent if is_deployed and not path.is_relative_to("/etc") else None)
 
 
 async def _has_unpackaged_file(directory: Path) -> bool:

@@ -8,7 +8,8 @@ Invariants:
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from argparse import Namespace
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -24,6 +25,7 @@ from agent.core.phrases import message
 from agent.runtime.comparison.scope import TREE, always_differs
 from agent.runtime.comparison.usage import RENEWED_LINKS, is_required
 from agent.runtime.fingerprint import is_credential
+from agent.services.config_files.follow.staging import list_paths
 
 
 def plan_steps(cluster: Cluster, name: str) -> list[Step]:
@@ -45,24 +47,47 @@ def plan_steps(cluster: Cluster, name: str) -> list[Step]:
     return [Step(summary, partial(_enable, cluster, name), detail=detail, done=is_done)]
 
 
+def ask_early(cluster: Cluster, name: str, differing: Sequence[str]) -> None:
+    """Ask on a terminal, before the plan of new units, and let the answer stand for the option."""
+    options = cluster.options
+    follows = (cluster.hierarchy(name) or {}).get("follow")
+    if not _is_undecided(options) or options.dry_run or follows is False:
+        return
+    found = (
+        f"The standbys have other settings than {cluster.me}: {list_paths(differing)}.\n" if differing else ""
+    )
+    question = (
+        f"Give the standbys the settings of {cluster.me}, now and whenever a change works on the owner?"
+    )
+    if _confirm(found + question):
+        options.follow = True
+    elif follows is None:  # A refusal of this copy must not turn the key off.
+        options.follow = False
+
+
 def offer(cluster: Cluster, name: str) -> None:
     """Ask the operator whether settings should follow, unless the run is unattended or has decided it."""
-    options = cluster.options
-    if options.follow is not None or options.yes or options.json or not sys.stdin.isatty():
+    if not _is_undecided(cluster.options):
         return
     table = cluster.hierarchy(name) or {}
     if "follow" in table or not _is_supported(cluster):
         return
     proposed = propose_entries(table)
     included = f", including {', '.join(proposed)}," if proposed else ""
-    sys.stderr.write(
-        f"Copy changed settings of {name}{included} to the standbys once they work here?\n"
-        "Decline if configuration management writes them on every node. [y/N] "
-    )
-    sys.stderr.flush()
-    if read_line().strip().lower() in {"y", "yes"}:
+    if _confirm(f"Copy changed settings of {name}{included} to the standbys once they work here?"):
         _enable(cluster, name)
         print_line(f"Changed settings of {name} now follow to the standbys.")
+
+
+def _is_undecided(options: Namespace) -> bool:
+    """Return whether an operator on a terminal has yet to decide whether settings follow."""
+    return options.follow is None and not (options.yes or options.json) and sys.stdin.isatty()
+
+
+def _confirm(question: str) -> bool:
+    sys.stderr.write(f"{question}\nDecline if configuration management writes them on every node. [y/N] ")
+    sys.stderr.flush()
+    return read_line().strip().lower() in {"y", "yes"}
 
 
 def propose_entries(table: Mapping[str, Any]) -> list[str]:

@@ -54,6 +54,7 @@ from agent.cli.guided.protect.migration import (
     load_journal,
 )
 from agent.cli.guided.protect.outside_clients import OutsideClients
+from agent.cli.guided.protect.preparation import Preparation
 from agent.cli.guided.protect.source_check import require_plausible_source
 from agent.cli.guided.protect.standby import describe_moves
 from agent.cli.guided.protect.tree_copy import measure
@@ -112,6 +113,13 @@ class Procedure:
             Migration(cluster, journal, widens=self._widens) if application.directories else None
         )
         self._proposals = advice.CodeProposals(cluster, name, self._data)
+        self._preparation = Preparation(
+            cluster,
+            application,
+            standbys=[node for node in self._all_nodes if node != cluster.me and self._active == cluster.me],
+            addresses=[str(self._address.ip)] if self._address.ip else [],
+            handled=self._settings_directories(),
+        )
         self._findings = list[str]()  # The notes of the checks.
         self._changed_hosts, self._reports = list[str](), dict[str, HostReport]()
         self._is_committed, self._result_notes = not application.units, list[str]()
@@ -143,15 +151,18 @@ class Procedure:
         check_steps = health_check.plan_steps(cluster, self._name, checked, self._discovery.check)
         steps += check_steps
         sets_check = bool(check_steps) or any(unit.check for unit in application.units)
-        steps += following.plan_steps(cluster, self._name)
-        steps += backups.plan_steps(cluster, self._name, adds_mirror=self._storage is not None)
+        backup_steps = backups.plan_steps(cluster, self._name, adds_mirror=self._storage is not None)
         check, self._result_notes = self._discovery.check, self._closing_notes() + self._exports.notes()
+        steps += self._preparation.plan_steps(self._result_notes.extend)  # This may ask about `follow`.
+        steps += following.plan_steps(cluster, self._name)
+        steps += backup_steps
         return Plan(
             hierarchy=self._name,
             steps=steps,
             port=int(str(check["port"])) if check else self._exposed.port if self._exposed else None,
             notes=[
                 *(self._notes() if application.units else ()),
+                *self._preparation.notes,
                 *(health_check.describe_effect(cluster, self._discovery) if sets_check else ()),
                 *self._advice(),
                 *self._exports.describe_confinement(),
@@ -352,6 +363,7 @@ class Procedure:
                     guard.allow_start(unit.name, unit.jobs)  # A deleted resource has left its guard.
                 trial.start_and_verify(cluster, stopped)
         database.record_settings(cluster, name, self._settings_directories())
+        self._preparation.record_pending()
         guarded = [unit.name for unit in self._application.units if unit.guarded]
         is_new = not self._existing and not self._migration
         used = self._find_used()
@@ -439,13 +451,16 @@ class Procedure:
         data = [*map(Path, self._data), *advice.list_mount_points(self._cluster, self._name)]
         notes = advice.describe_data_packages(data, entries)
         notes += jobs.describe_unmanaged_jobs(self._cluster, application)
-        return notes + (self._proposals.describe(entries) if data or application.units else [])
+        if data or application.units:
+            served = advice.list_served(application.unit_names, self._cluster.observer.files())
+            notes += self._proposals.describe([*entries, *served])
+        return notes
 
     def _notes(self) -> Iterator[str]:
         application, options = self._application, self._cluster.options
         yield from (*(self._discovery.notes or application.notes), *self._findings)
         yield from self._storage.notes() if self._storage else ()
-        if application.compare:
+        if application.compare and not self._preparation.is_compared:
             cli = f"each standby must have the same {', '.join(application.compare)}; see --accept."
             yield Sentence(message("note-same-files", files=application.compare), "standbys", cli=cli)
         yield from describe_unmatched(options.accept)

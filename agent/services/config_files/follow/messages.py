@@ -7,7 +7,7 @@ import msgspec
 from agent.comm.rpc import EMPTY, Method, compressed, json_of
 from agent.core.ids import HierarchyId
 from agent.core.phrases import Phrase
-from agent.services.config_files.messages import FileContent
+from agent.services.config_files.messages import FileContent, FileState
 
 TIMEOUT_S = 40.0
 CATCH_UP_S = 15.0  # With the default interval, a check follows a reload within this time.
@@ -55,9 +55,40 @@ class Proof(msgspec.Struct, frozen=True, kw_only=True):
     own_words: OwnWords | msgspec.UnsetType = msgspec.UNSET
 
 
+class PreviewRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """A request about the settings of units that the cluster need not manage yet. It changes nothing."""
+
+    hierarchy: str = ""  # the name that a remedy uses
+    may_differ: list[str] = []
+    moving: list[str] = []  # the directories that are or will be replicated
+    entries: list[str] = []  # the files to describe, in the syntax of `compare`
+    offered: list[str] = []  # those of the files that may be replaced only if they are settings there
+    sources: dict[str, FileContent] = {}  # the owner's versions to judge
+    arriving: list[str] = []  # all files that would be copied
+    managed: list[str] = []  # the addresses that move or will move
+    proof: Proof = Proof()
+
+
+class Preview(msgspec.Struct, frozen=True, kw_only=True):
+    """A standby's response to a `PreviewRequest`."""
+
+    error: str = ""
+    files: dict[str, FileState] = {}
+    spares: list[str] = []  # those of `files` that are only spare copies
+    own: list[str] = []  # the offered files that must not be replaced
+    obstacle: Phrase | None = None  # the reason why `sources` would not work on the standby
+    remedy: str = ""
+
+
 _QUERY = compressed(json_of(Query), _MAX_MESSAGE_BYTES)
 GET_LISTING = Method("follow-list", _QUERY, compressed(json_of(Listing), _MAX_MESSAGE_BYTES), TIMEOUT_S)
 GET_PROOF = Method("follow-proof", _QUERY, compressed(json_of(Proof), _MAX_MESSAGE_BYTES), TIMEOUT_S)
 # Before a planned move, a standby is asked to copy what it can. The request is the name of the hierarchy.
 CATCH_UP = Method("follow-now", json_of(str), EMPTY, CATCH_UP_S + 1.0)
 GET_FILE = Method("follow-file", _QUERY, json_of(FileContent), TIMEOUT_S)
+PREVIEW = Method(
+    "follow-preview",
+    compressed(json_of(PreviewRequest), _MAX_MESSAGE_BYTES),
+    compressed(json_of(Preview), _MAX_MESSAGE_BYTES),
+    TIMEOUT_S,
+)

@@ -15,11 +15,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from agent.core.ids import HierarchyId, Tag
 from agent.runtime.application_files import ApplicationFiles
 from agent.runtime.comparison.discovery import discover
 from agent.runtime.comparison.history import read_files
+from agent.runtime.comparison.packages import PackageDatabase
 from agent.runtime.comparison.scope import TREE, Scope
 from agent.runtime.comparison.spares import find_agreed_spares
 from agent.runtime.comparison.usage import is_required
@@ -42,6 +44,7 @@ from agent.services.config_files.follow.placements import Placements
 from agent.services.config_files.follow.proof import Prover
 from agent.services.config_files.messages import FileContent
 from agent.system.blocking import DiskRunner
+from recovery_kits.contract import Run
 from recovery_kits.systemd.unit import QUERY_ERRORS, query_unit
 
 DISK_TIMEOUT_S = 10.0
@@ -60,6 +63,43 @@ def _find_spares(paths: Collection[str], sources: Sources, recorded: Mapping[str
     entries = [*sources.named, *sources.declared, *sources.listings, *sources.used]
     agreed = {path for path, version in recorded.items() if version.is_agreed}
     return find_agreed_spares(paths, entries, agreed)
+
+
+async def find_readers(
+    run: Run, packages: PackageDatabase, tag: Tag, unit: str, *, scope: Scope
+) -> list[Reader]:
+    """Return a unit and the services that it groups or triggers, each with its own files."""
+    status = await query_unit(run, unit)
+    readers = list[Reader]()
+    for name in (*status.members, *status.activates, unit):
+        own = status if name == unit else await query_unit(run, name)
+        entries = (await discover(run, packages, [name], scope)).entries
+        if name == unit:
+            entries = [entry for entry in entries if not any(entry in other.entries for other in readers)]
+        is_daemon = name.endswith(".service") and own.active == "active" and not own.is_wrapper
+        drop_ins = Path(f"/etc/systemd/system/{name}.d", TREE)
+        readers.append(Reader(tag, name, (*entries, drop_ins), is_daemon))
+    return readers
+
+
+def describe_needs(
+    current: Coverage,
+    paths: Collection[str],
+    *,
+    pids: Collection[int],
+    managed: Collection[str],
+    scope: Scope,
+) -> Proof:
+    """Return the addresses, names, users and paths on which files and processes rely here. This blocks."""
+    changed = [path for path in paths if path in current.mentions]
+    named = {path for file in changed for path in current.mentions[file]}
+    return Proof(
+        addresses=bindings.find_addresses(pids, managed),
+        own_words=bindings.find_own_words(changed, managed, scope),
+        host_name=socket.gethostname().partition(".")[0],
+        users=bindings.find_users(pids),
+        prerequisites=coverage.find_prerequisites(named, scope),
+    )
 
 
 class SettingsOwner:
@@ -146,7 +186,9 @@ class SettingsOwner:
         ):
             things = [thing.name.partition(" ") for thing in resource.touches]
             if units := [unit for kind, _, unit in things if kind == "unit"]:
-                readers += await self._find_readers(resource.tag, units[0], scope)
+                readers += await find_readers(
+                    self._files.run_command, self._files.packages, resource.tag, units[0], scope=scope
+                )
             elif config.resources[resource.tag].kit in _DATABASE_KITS:
                 readers.append(Reader(resource.tag, "", (), is_daemon=True))
         items = await self._files.compared_items(name)
@@ -162,21 +204,6 @@ class SettingsOwner:
             used=[*used, *files, *(Path(item.name) for item in items if item.kind in {"link", "program"})],
             observed=used if name in config.with_0_7_defaults else None,
         )
-
-    async def _find_readers(self, tag: Tag, unit: str, scope: Scope) -> list[Reader]:
-        """Return a unit and the services that it groups or triggers, each with its own files."""
-        run = self._files.run_command
-        status = await query_unit(run, unit)
-        readers = list[Reader]()
-        for name in (*status.members, *status.activates, unit):
-            own = status if name == unit else await query_unit(run, name)
-            entries = (await discover(run, self._files.packages, [name], scope)).entries
-            if name == unit:
-                entries = [entry for entry in entries if not any(entry in other.entries for other in readers)]
-            is_daemon = name.endswith(".service") and own.active == "active" and not own.is_wrapper
-            drop_ins = Path(f"/etc/systemd/system/{name}.d", TREE)
-            readers.append(Reader(tag, name, (*entries, drop_ins), is_daemon))
-        return readers
 
     async def _current(self, query: Query) -> Coverage | None:
         """Return the coverage that a standby has listed, or None if it is outdated."""
@@ -206,19 +233,13 @@ class SettingsOwner:
         changed_at = {path: max(at, placed_at[Path(path).parent]) for path, at in changed_at.items()}
         if gap := await self._prover.find_gap(query.hierarchy, current, changed_at):
             return Proof(lacks=gap)
-        named = {path for file in query.paths for path in current.mentions.get(file, ())}
         pids = await self._prover.find_pids(current)
         managed = bindings.list_managed(self._context.config.cluster.hierarchies)
         managed |= await self._prover.find_moving_addresses()
-        changed = [path for path in query.paths if path in current.mentions]
-        return Proof(
-            addresses=await self._disk.run(lambda: bindings.find_addresses(pids, managed)),
-            own_words=await self._disk.run(lambda: bindings.find_own_words(changed, managed, scope)),
-            host_name=socket.gethostname().partition(".")[0],
-            users=await self._disk.run(lambda: bindings.find_users(pids)),
-            packages=await self._prover.find_versions(self._files.packages, current),
-            prerequisites=await self._disk.run(lambda: coverage.find_prerequisites(named, scope)),
+        proof = await self._disk.run(
+            lambda: describe_needs(current, query.paths, pids=pids, managed=managed, scope=scope)
         )
+        return replace(proof, packages=await self._prover.find_versions(self._files.packages, current))
 
     async def _handle_file_request(self, query: Query) -> FileContent:
         """Serve one covered or offered file. The next listing shows that it was read in the listed state."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -68,15 +68,8 @@ class Prover:
 
     async def find_versions(self, packages: PackageDatabase, coverage: Coverage) -> dict[str, str]:
         """Return the versions of the packages of the application's settings and of its running programs."""
-        paths = {*coverage.covered, *coverage.offered}
-        for reader in coverage.sources.readers:
-            if pid := (await self._inspect(reader)).main_pid:
-                with suppress(OSError):  # The process has exited, which the proof notices.
-                    paths.add(str(await asyncio.to_thread(loads.executable_of, pid)))
-        await packages.refresh()
-        names = set((await packages.owners(sorted(paths))).values())
-        installed = await packages.installed() if names else {}
-        return {name: installed[name].version for name in sorted(names) if name in installed}
+        instances = [await self._inspect(reader) for reader in coverage.sources.readers]
+        return await find_package_versions(packages, coverage, instances)
 
     async def find_pids(self, coverage: Coverage) -> set[int]:
         """Return the processes of the application."""
@@ -104,22 +97,9 @@ class Prover:
 
     async def _find_gap_of(self, reader: Reader, changes: Mapping[str, float]) -> Phrase | None:
         instance = await self._inspect(reader)
-        subject = reader.unit or reader.tag
-        loaded_at = instance.started_at
-        unread = sorted((path for path in changes if changes[path] >= loaded_at), key=changes.__getitem__)
-        if instance.has_stale_unit:
-            unread += [path for path in changes if path.startswith("/etc/systemd/")]
-        if unread:
-            needs_start = [path for path in unread if _READ_AT_START.fullmatch(path)]
-            latest = unread[-1]
-            reload = None if needs_start else await loads.find_reload(self._run, instance, changes[latest])
-            if reload is None:
-                return message("follow-not-started", unit=subject, item=(needs_start or unread)[-1])
-            if not reload.is_valid:
-                return message("follow-invalid", unit=subject)
-            if reload.at <= changes[latest]:
-                return message("follow-not-loaded", unit=subject, item=latest)
-            loaded_at = reload.at
+        gap, loaded_at = await find_load_gap(self._run, instance, reader.unit or reader.tag, changes)
+        if gap:
+            return gap
         check = self._activity.checks.get(reader.tag)
         if check is None or check.time - check.took_ms / 1_000 < loaded_at + SETTLE_S:
             return message("follow-unchecked", tag=reader.tag)
@@ -141,6 +121,43 @@ class Prover:
             ):
                 return message("follow-unchecked", tag=tag)
         return None
+
+
+async def find_package_versions(
+    packages: PackageDatabase, coverage: Coverage, instances: Iterable[loads.Instance]
+) -> dict[str, str]:
+    """Return the versions of the packages of the settings in `coverage` and of the instances' programs."""
+    paths = {*coverage.covered, *coverage.offered}
+    for instance in instances:
+        if instance.main_pid:
+            with suppress(OSError):  # The process has exited, which the proof notices.
+                paths.add(str(await asyncio.to_thread(loads.executable_of, instance.main_pid)))
+    await packages.refresh()
+    names = set((await packages.owners(sorted(paths))).values())
+    installed = await packages.installed() if names else {}
+    return {name: installed[name].version for name in sorted(names) if name in installed}
+
+
+async def find_load_gap(
+    run: Run, instance: loads.Instance, subject: str, changes: Mapping[str, float]
+) -> tuple[Phrase | None, float]:
+    """Return the reason why an instance has not loaded changed files or None, and the time of its load."""
+    started_at = instance.started_at
+    unread = sorted((path for path in changes if changes[path] >= started_at), key=changes.__getitem__)
+    if instance.has_stale_unit:
+        unread += [path for path in changes if path.startswith("/etc/systemd/")]
+    if not unread:
+        return None, started_at
+    needs_start = [path for path in unread if _READ_AT_START.fullmatch(path)]
+    latest = unread[-1]
+    reload = None if needs_start else await loads.find_reload(run, instance, changes[latest])
+    if reload is None:
+        return message("follow-not-started", unit=subject, item=(needs_start or unread)[-1]), started_at
+    if not reload.is_valid:
+        return message("follow-invalid", unit=subject), started_at
+    if reload.at <= changes[latest]:
+        return message("follow-not-loaded", unit=subject, item=latest), started_at
+    return None, reload.at
 
 
 def _find_readers(coverage: Coverage, paths: Collection[str]) -> dict[str, list[Reader]]:

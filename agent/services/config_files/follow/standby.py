@@ -27,6 +27,7 @@ from agent.core.phrases import Phrase, message
 from agent.runtime.application_files import ApplicationFiles
 from agent.runtime.comparison.differences import Held
 from agent.runtime.comparison.history import Verdict
+from agent.runtime.comparison.packages import PackageDatabase
 from agent.runtime.comparison.scope import Scope
 from agent.runtime.comparison.versions import MISSING, Change
 from agent.runtime.context import ServiceContext
@@ -207,7 +208,7 @@ class SettingsFollower:
         covered = set(listing.covered)
         if agreed := plan.select_agreed(offered, verdicts):
             scope = self._files.scope(name)
-            covered.update(await self._disk.run(lambda: _select_replaceable(agreed, scope)))
+            covered.update(await self._disk.run(lambda: select_replaceable(agreed, scope)))
         copies, conflicts, uncovered = plan.choose(changes, covered, set(listing.needed))
         changed = sorted(path for path in {*paths} if changes.get(path) is Change.OWNER)
         if conflicts:
@@ -231,7 +232,7 @@ class SettingsFollower:
         scope = self._files.scope(name)
         hierarchies = self._context.config.cluster.hierarchies
         managed = bindings.list_managed(hierarchies) if proof.addresses or proof.own_words else set[str]()
-        if obstacle := await self._disk.run(lambda: _find_binding(sources, proof, managed, scope, name=name)):
+        if obstacle := await self._disk.run(lambda: find_binding(sources, proof, managed, scope, name=name)):
             return obstacle
 
         def may_commit() -> bool:
@@ -273,22 +274,13 @@ class SettingsFollower:
             if proof.lacks["id"] == "follow-unchecked":
                 self._awaiting_check.add(query.hierarchy)
             return _Obstacle(proof.lacks, UNPROVED_GRACE_S)
-        packages = self._files.packages
-        await packages.refresh()
-        installed = await packages.installed() if proof.packages else {}
-        for package, version in proof.packages.items():
-            if package not in installed or installed[package].version != version:
-                return _Obstacle(
-                    message("follow-package", package=package, version=version), UNPROVED_GRACE_S
-                )
+        if obstacle := await find_package_gap(self._files.packages, proof):
+            return obstacle
         code = await self._files.essentials.find_differing_code(owner, query.hierarchy)
         if uncovered := sorted(set(code).difference(query.paths)):  # The settings were proved with that code.
             return _Obstacle(message("follow-uncovered", items=list_paths(uncovered)))
         scope = self._files.scope(query.hierarchy)
-        missing = await self._disk.run(lambda: _find_missing(proof, query.paths, scope))
-        if users := await self._disk.run(lambda: bindings.find_missing_users(proof.users)):
-            return _Obstacle(message("follow-user", items=list_paths(users)))
-        return _Obstacle(message("follow-missing", items=list_paths(missing))) if missing else None
+        return await self._disk.run(lambda: find_lack(proof, query.paths, query.paths, scope))
 
     def _report(self, name: HierarchyId, obstacle: _Obstacle | None, paths: Sequence[str] = ()) -> None:
         """Publish the result of a round as a readiness finding, and as a condition after the grace period."""
@@ -309,14 +301,35 @@ class SettingsFollower:
             context.conditions.set(Kind.SETTINGS_HELD, name, text, hierarchy=name)
 
 
-def _select_replaceable(paths: Sequence[str], scope: Scope) -> list[str]:
+async def find_package_gap(packages: PackageDatabase, proof: Proof) -> _Obstacle | None:
+    """Return the obstacle if this host lacks the owner's version of one of the application's packages."""
+    await packages.refresh()
+    installed = await packages.installed() if proof.packages else {}
+    for package, version in proof.packages.items():
+        if package not in installed or installed[package].version != version:
+            return _Obstacle(message("follow-package", package=package, version=version), UNPROVED_GRACE_S)
+    return None
+
+
+def find_lack(proof: Proof, paths: Sequence[str], arriving: Sequence[str], scope: Scope) -> _Obstacle | None:
+    """Return the obstacle if this host lacks a user, or a path that the new versions of `paths` name.
+
+    The `arriving` files count as present. This blocks.
+    """
+    if users := bindings.find_missing_users(proof.users):
+        return _Obstacle(message("follow-user", items=list_paths(users)))
+    missing = _find_missing(proof, paths, arriving, scope)
+    return _Obstacle(message("follow-missing", items=list_paths(missing))) if missing else None
+
+
+def select_replaceable(paths: Sequence[str], scope: Scope) -> list[str]:
     """Return the offered files that this host lacks, or that are settings here, too."""
     return [
         path for path in paths if not os.path.lexists(path) or is_setting(Path(path), scope, coverage.ETC)
     ]
 
 
-def _find_binding(
+def find_binding(
     sources: Mapping[str, FileContent],
     proof: Proof,
     managed: Collection[str],
@@ -344,7 +357,7 @@ def _describe_own_line(name: HierarchyId, path: str) -> str:
     )
 
 
-def _find_missing(proof: Proof, paths: Sequence[str], scope: Scope) -> list[str]:
+def _find_missing(proof: Proof, paths: Sequence[str], arriving: Sequence[str], scope: Scope) -> list[str]:
     """Return the paths that only the new versions name, and that this host neither has nor receives."""
     current = b"\n".join(disk.read_file(Path(path), scope)[1] for path in paths)
     already_named = coverage.find_paths(current, embedded=True)
@@ -354,6 +367,6 @@ def _find_missing(proof: Proof, paths: Sequence[str], scope: Scope) -> list[str]
             for named, required in proof.prerequisites.items()
             if named not in already_named
             and not os.path.exists(required)  # noqa: PTH110 (it raises no error for a name that is too long)
-            and not any(Path(path).is_relative_to(required) for path in paths)
+            and not any(Path(path).is_relative_to(required) for path in arriving)
         }
     )
