@@ -72,6 +72,7 @@ ALLOWED = {
         *(f"agent.system.{name}" for name in ("addresses", "atomic_file", "blocking", "memory", "programs")),
         *(f"agent.system.{name}" for name in ("devices", "pem", "syscalls", "text", "threads")),
         "agent.system.active_spawns",
+        "agent.system.address_coverage",
         *(f"agent.system.{name}" for name in ("document_file", "documents", "stores")),
         "agent.system.file_labels",
         "agent.system.manual",

@@ -51,7 +51,7 @@ ADDED_FIELDS = {
         "free_disks",
         "is_instance_store",
     }
-    | {"unit_names", "devices", "runs", "sizes", "running_units"},
+    | {"unit_names", "devices", "runs", "sizes", "running_units", "coverage"},
     "pool-agree": {"maintenance", "waited_ms"},
     "pool-order": {"why", "vacate"},
     "pool-report": {"vacates", "maintenance", "conditions", "command_values"},

@@ -149,7 +149,7 @@ class Pair:
             return loads.Instance(started_at=self.started_at)
 
         patch = monkeypatch.setattr
-        reader = Reader("shop", UNIT, [self.etc / "web/**"], is_daemon=True)
+        reader = Reader("shop", UNIT, (self.etc / "web/**",), is_daemon=True)
         patch(coverage, "ETC", self.etc)
         patch(settings_comparison, "find_readers", AsyncMock(return_value=[reader]))
         patch(settings_comparison, "find_package_versions", AsyncMock(return_value=self.versions))

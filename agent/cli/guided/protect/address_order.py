@@ -113,7 +113,12 @@ class AddressOrder:
         is_new = bool(self._application.units or self._address.tables)
         if not (is_new or self._is_missed(found) or self._is_attended()):
             if unordered := self._select_unordered(early):
-                self.notes.append(Sentence(message("note-address-order", units=_names(unordered))))
+                names = _names(unordered)
+                cli = (
+                    f"{', '.join(names)} binds individual addresses, and may miss the virtual IP address after "
+                    "a move. Run this command on a terminal without --yes to start the address first."
+                )
+                self.notes.append(Sentence(message("note-address-order", units=names), cli=cli))
             return steps
         if unordered := self._select_unordered(early):
             summary = Sentence(message("step-address-first", units=_names(unordered)))
