@@ -115,8 +115,8 @@ class AddressOrder:
             if unordered := self._select_unordered(early):
                 names = _names(unordered)
                 cli = (
-                    f"{', '.join(names)} binds individual addresses, and may miss the virtual IP address after "
-                    "a move. Run this command on a terminal without --yes to start the address first."
+                    f"{', '.join(names)} binds individual addresses, and may miss the virtual IP address "
+                    "after a move. Run this command on a terminal without --yes to start the address first."
                 )
                 self.notes.append(Sentence(message("note-address-order", units=names), cli=cli))
             return steps
