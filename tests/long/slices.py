@@ -68,7 +68,7 @@ SLICES: dict[str, tuple[str, ...]] = {
     **_slice_per_batch("cluster-cuts", "mirrored_cluster"),
     **_slice_per_batch("postgresql-cuts", "postgresql"),
     "postgresql": _lab("postgresql", "pgbench"),
-    "guided-setup": _lab("quickstart", "protect"),
+    "guided-setup": _lab("quickstart", "protect", "sftp"),
     "handbook": _lab("handbook"),
     "wordpress": _lab("wordpress"),
     "mediawiki": _lab("mediawiki"),
