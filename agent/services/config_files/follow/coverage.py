@@ -140,17 +140,17 @@ class Coverage:
     def _presume_readers(self, path: str) -> list[Reader]:
         """Return the readers of the settings that name a file, and the daemons that are named like it."""
         readers = self.sources.readers
-        found = _find_namesakes(readers, path)
+        found = _find_alike(readers, path)
         for file, paths in self.mentions.items():
             if path in paths and file != path:
                 declaring = [reader for reader in readers if selects(reader.entries, file)]
-                if not (known := declaring or _find_namesakes(readers, file)):
+                if not (known := declaring or _find_alike(readers, file)):
                     return [reader for reader in readers if reader.is_daemon or reader in found]
                 found += known
         return list(dict.fromkeys(found))
 
 
-def _find_namesakes(readers: Iterable[Reader], path: str) -> list[Reader]:
+def _find_alike(readers: Iterable[Reader], path: str) -> list[Reader]:
     """Return the daemons whose unit is named like a file, or else begins like its directory in /etc."""
     file = Path(path)
     daemons = {reader: _split_name(Path(reader.unit).stem) for reader in readers if reader.is_daemon}
