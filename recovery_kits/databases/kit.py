@@ -17,6 +17,7 @@ import signal
 import time
 from abc import abstractmethod
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, ClassVar, Generic, TypeVar
@@ -240,7 +241,7 @@ class DatabaseKit(
         A server that is already running is restarted only if it fails the check.
         """
         try:
-            if self._unit and await self._unit.prepare_start():
+            if self._unit and (await self._unit.prepare_start() or await self._unit.find_late_failure()):
                 await self._unit.finish_stop(kill=False)
             installed = await asyncio.to_thread(self._find_installation)
             check = await self._wait_until_ready(installed) if await self.server.is_running() else None
@@ -304,6 +305,9 @@ class DatabaseKit(
         return await (self._unit.check(self._check_server) if self._unit else self._check_server())
 
     async def _check_server(self) -> Check:
+        with suppress(*QUERY_ERRORS):  # The next check asks systemd again.
+            if self._unit and (reason := await self._unit.find_late_failure()):
+                return Check.failed(reason)
         while await self.server.is_running():
             try:
                 check = await self._probe(await asyncio.to_thread(self._find_installation))
@@ -480,7 +484,10 @@ class DatabaseKit(
             raise self.error(action, str(error)) from error
 
     async def _launch(self, installed: Installed) -> Check:
-        """Start the server, and return its health once it accepts connections or has exited."""
+        """Start the server, and return its health once it accepts connections or has exited.
+
+        The unit's start job may still be running then. The following checks report its failure.
+        """
         await self._prepare_start(installed)
         if self._unit is None:
             await self._start(installed)
@@ -494,8 +501,15 @@ class DatabaseKit(
             await asyncio.sleep(
                 min(QUERY_PAUSE_FACTOR * (time.monotonic() - queried_at_s), MAX_QUERY_PAUSE_S)
             )
-            if await self.server.is_running() and (progress := await self._recovery_progress()):
-                self.tools.progress(progress)
+            if await self.server.is_running():
+                # An earlier step may run a temporary server, and a later one may prepare the database.
+                is_last_step = status.sub == "start" and not status.has_start_post
+                if is_last_step and await self._probe(installed) == Check.ok():
+                    self._unit.note_start()
+                    self._unit.has_pending_start = True
+                    return Check.ok()
+                if progress := await self._recovery_progress():
+                    self.tools.progress(progress)
             await self.server.pause()
             queried_at_s = time.monotonic()
         self._unit.note_start()

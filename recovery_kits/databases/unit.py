@@ -6,6 +6,7 @@ systemctl does not wait for the jobs, so that the kit can follow the progress of
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Collection
 from contextlib import suppress
 
@@ -15,6 +16,8 @@ from recovery_kits.systemd.unit import QUERY_ERRORS, UnitStatus, describe_output
 from recovery_kits.systemd.validation import load_findings
 
 STOP_REQUEST_TIMEOUT_S = 5.0  # If systemd hangs, the kit signals the server itself.
+PENDING_START_S = 3.0  # Debian's script for PostgreSQL takes 2 s longer than the server.
+START_POLL_INTERVAL_S = 0.1
 # The cluster orders the stops. systemd would stop the units that require this one and never start them again,
 # and during a host shutdown it would wait for the handover.
 _STOP = ("stop", "--job-mode=ignore-dependencies")
@@ -23,30 +26,55 @@ _STOP = ("stop", "--job-mode=ignore-dependencies")
 class ServerUnit(GuardedUnit):
     """The guarded unit of a database server."""
 
+    has_pending_start = False  # The resource has entered service before the unit's start job has ended.
+
+    async def find_late_failure(self) -> str:
+        """Return why a start job has failed after the server had begun to answer, or ""."""
+        if not self.has_pending_start:
+            return ""
+        status = await self.status()
+        if status.has_crashed:
+            return await self.explain_exit("the start job has failed")
+        if not status.has_job:
+            self.has_pending_start = False
+            self.note_start()
+        return ""
+
     async def status(self) -> UnitStatus:
         """Return the unit's state."""
         return await query_unit(self._tools.run, self.name)
 
     async def request_start(self) -> None:
         """Queue a start. The server is not running, so first kill whatever the unit still contains."""
+        self.has_pending_start = False
         status = await self.status()
         if not status.has_job or status.has_crashed:
             await self.finish_stop(kill=True)
         await self._systemctl("start", "--no-block")
 
     async def request_stop(self, main_pids: Collection[int]) -> bool:
-        """Queue a stop, and return whether it will reach the server, which may run outside the unit."""
+        """Queue a stop, and return whether it will shut down the server, which may run outside the unit."""
         try:
             async with asyncio.timeout(STOP_REQUEST_TIMEOUT_S):
-                pids = (await self.status()).pids()
+                status = await self.status()
+                # systemd skips ExecStop for a unit that is still starting, and only sends SIGTERM.
+                while self.has_pending_start and status.sub == "start" and self._may_wait():
+                    await asyncio.sleep(START_POLL_INTERVAL_S)
+                    status = await self.status()
+                pids = [] if status.stopped else status.pids()  # KillMode may have spared the server.
                 await self._systemctl(*_STOP, "--no-block")
         except QUERY_ERRORS as error:
             self._tools.log(f"cannot stop {self.name}: {str(error) or 'systemd does not respond'}")
             return False
         return not set(main_pids).isdisjoint(pids)
 
+    def _may_wait(self) -> bool:
+        is_recent = time.monotonic() - self._started_s < PENDING_START_S
+        return is_recent and self._tools.authority.ms_left() > 0
+
     async def finish_stop(self, *, kill: bool) -> None:
         """Wait until the unit has stopped, and clear its failure, which counts toward the start limit."""
+        self.has_pending_start = False
         status = await self.status()
         if not status.stopped or status.has_job:
             if kill:

@@ -33,6 +33,7 @@ _PROPERTIES = (
     *("Triggers", "Accept", "InactiveEnterTimestampMonotonic", "ExecMainStatus"),
     *("TimersCalendar", "TimersMonotonic", "Persistent", "RandomizedDelayUSec", "AccuracyUSec"),
     *("ControlPID", "TimeoutStartUSec", "StateChangeTimestampMonotonic", "ExecMainPID"),
+    "TimeoutStopUSec",
 )
 _SECONDS = {"y": 31_557_600, "month": 2_629_800, "w": 604_800, "d": 86_400, "h": 3_600, "min": 60, "s": 1}
 _TERMINATED = "143"  # The exit status with which a JVM or a shell answers SIGTERM.
@@ -76,6 +77,8 @@ class UnitStatus:
     reloaded_at_s: float = 0.0  # The monotonic time at which a reload of this run last began or ended, or 0.
     exited_pid: int = 0  # The main process of the latest run if it has exited, or 0.
     has_received_sigkill: bool = False  # That process has ended through SIGKILL.
+    has_start_post: bool = False  # The start includes an ExecStartPost command.
+    lacks_stop_timeout: bool = False  # systemd waits indefinitely for the stop.
 
     @property
     def stopped(self) -> bool:
@@ -145,6 +148,8 @@ async def query_unit(run: Run, name: str) -> UnitStatus:
         has_extended_start=_has_extended_start(values),
         exited_pid=int(values["ExecMainPID"] or 0) if values["ExecMainCode"] not in {"", "0"} else 0,
         has_received_sigkill=(values["ExecMainCode"], values["ExecMainStatus"]) == (_KILLED, "9"),
+        has_start_post=bool(values["ExecStartPost"]),
+        lacks_stop_timeout=values["TimeoutStopUSec"] == "infinity",
     )
 
 

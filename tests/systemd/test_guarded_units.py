@@ -6,6 +6,7 @@ A directory that both nodes share stands in for the mirror. The tests share a cl
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -225,6 +226,52 @@ def test_crash_and_forgotten_stop_are_repaired(cluster: Cluster, verb: str) -> N
     shell(owner, f"systemctl {verb} {DATABASE}")
     wait_served(owner)
     assert events(owner, "resource-failed").count("db") == failures + 1
+
+
+# The command reports the start only once /run/verdict has its exit status, and a failure leaves the server.
+LATE_VERDICT = f"""mkdir -p /run/systemd/system/{DATABASE}.d; rm -f /run/verdict
+cat >/run/systemd/system/{DATABASE}.d/late.conf <<'END'
+[Service]
+KillMode=process
+ExecStart=
+ExecStart=sh -c 'pg_ctlcluster --skip-systemctl-redirect %i start; \\
+    until [ -e /run/verdict ]; do sleep 0.1; done; \\
+    code=$$(cat /run/verdict); echo 0 >/run/verdict; exit $$code'
+MORE
+END
+systemctl daemon-reload"""
+
+
+@pytest.mark.parametrize(("setting", "code"), [("", 1), ("ExecStartPost=true", 0)])
+def test_database_serves_before_its_start_job_ends(cluster: Cluster, setting: str, code: int) -> None:
+    def state() -> str:
+        (shop,) = json.loads(owner.run("kage", "status", "--json", check=False))["hierarchies"]
+        return next(item for item in shop["resources"] if item["tag"] == "db")["nodes"]["db-01"]["state"]
+
+    owner = cluster.boxes["db-01"]
+    failures = events(owner, "resource-failed").count("db")
+    forced_stops = events(owner, "stop-forced")
+    owner.run("kage", "stop", "db", "--above")
+    shell(owner, LATE_VERDICT.replace("MORE", setting))
+    try:
+        owner.run("kage", "start", "db", "--no-wait")
+        wait_until(lambda: shell(owner, f"{QUERY} 'SELECT 1' || true") == "1", TIMEOUT_S, "it answers", 0.5)
+        if setting:
+            time.sleep(2)
+            assert state() != "ISP"
+        else:
+            wait_until(lambda: state() == "ISP", TIMEOUT_S, "the database is in service", 0.5)
+        assert owner.unit_property(DATABASE, "ActiveState") == "activating"
+        shell(owner, f"echo {code} >/run/verdict.new; mv /run/verdict.new /run/verdict")
+        wait_until(
+            lambda: events(owner, "resource-failed").count("db") == failures + code, TIMEOUT_S, "it counts", 1
+        )
+        wait_until(lambda: state() == "ISP", TIMEOUT_S, "the database is in service", 0.5)
+        assert events(owner, "stop-forced") == forced_stops
+    finally:
+        shell(owner, f"rm /run/systemd/system/{DATABASE}.d/late.conf; systemctl daemon-reload")
+    owner.run("kage", "start", "shop", "--hierarchy")
+    wait_served(owner)
 
 
 @pytest.mark.long
