@@ -13,7 +13,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, TypeVar
 
-from agent.system.threads import start_thread
+from agent.system.threads import SPARE_THREADS
 
 T = TypeVar("T")
 
@@ -110,7 +110,7 @@ class BlockingRunner:
         """Start `work` in a daemon thread, which, unlike a thread pool's thread, does not delay process
         exit.
         """
-        return start_thread(self._name, work, self._thread_setup)
+        return SPARE_THREADS.run(self._name, work, self._thread_setup)
 
 
 class QueueingRunner(BlockingRunner):

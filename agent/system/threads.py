@@ -14,6 +14,8 @@ import errno
 import logging
 import queue
 import threading
+import weakref
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -24,6 +26,8 @@ from agent.system.realtime import set_worker_priority, share_thread_priority
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+MAX_SPARE_THREADS = 2  # For each priority.
 
 
 class ThreadStartError(OSError):
@@ -53,6 +57,7 @@ class ThreadStarter:
             self.is_running = False
             self._requests.put(None)
             thread.join()
+            SPARE_THREADS.release()
 
     def call(self, request: Callable[[], None]) -> None:
         """Queue `request`, which must not raise, or execute it directly if the starter is not running."""
@@ -93,6 +98,62 @@ def start_thread(
 
     STARTER.call(start)
     return future
+
+
+class SpareThreads:
+    """The agent's threads that wait for further calls, because a start costs more than most of those calls.
+
+    A call never waits for another one, which may hang. Without an idle thread, it gets a new one.
+    """
+
+    def __init__(self) -> None:
+        # The inboxes of the idle threads, by the function that has set their priority.
+        self._idle = defaultdict[object, list[queue.SimpleQueue[Callable[[], None] | None]]](list)
+
+    def run(self, name: str, work: Callable[[], T], set_priority: Callable[[], None] | None) -> Future[T]:
+        """Do the same as `start_thread`, but in an idle thread if there is one."""
+        if not STARTER.is_running:  # A new thread inherits the caller's namespaces, which may have changed.
+            return start_thread(name, work, set_priority)
+        future = Future[T]()
+        future.set_running_or_notify_cancel()
+
+        def call() -> None:
+            threading.current_thread().name = name
+            _resolve(future, work)
+
+        idle = self._idle[set_priority]
+        try:
+            idle.pop().put(call)
+        except IndexError:
+            inbox = queue.SimpleQueue[Callable[[], None] | None]()
+            inbox.put(call)
+            thread = start_thread(name, partial(_serve, inbox, idle), set_priority)
+            thread.add_done_callback(partial(_pass_on_failure, weakref.ref(future)))
+        return future
+
+    def release(self) -> None:
+        """Let the idle threads exit."""
+        for idle in self._idle.values():
+            while idle:
+                idle.pop().put(None)
+
+
+SPARE_THREADS = SpareThreads()
+
+
+def _serve(inbox: queue.SimpleQueue[Callable[[], None] | None], idle: list[Any]) -> None:
+    while (call := inbox.get()) is not None:
+        call()
+        del call  # The call may refer to a large result.
+        if len(idle) >= MAX_SPARE_THREADS or not STARTER.is_running:
+            return
+        idle.append(inbox)
+
+
+def _pass_on_failure(first_call: weakref.ref[Future[Any]], thread: Future[None]) -> None:
+    """Fail a thread's first call if the thread could not start. A strong reference would keep its result."""
+    if (error := thread.exception()) is not None and (future := first_call()) is not None:
+        future.set_exception(error)
 
 
 def start_background_thread(name: str, work: Callable[[], None]) -> Future[None]:

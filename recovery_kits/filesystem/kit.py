@@ -40,6 +40,7 @@ from recovery_kits.filesystem.features import read_features
 from recovery_kits.filesystem.identity import describe_storage, source_identity
 from recovery_kits.filesystem.mounts import Mount, deepest_first, is_below, read_mounts, top_mount
 from recovery_kits.filesystem.obstacles import describe_foreign_mounts, find_obstacles
+from recovery_kits.filesystem.shared_probe import SharedProbe
 from recovery_kits.filesystem.unmount import MountBusyError, device_busy_reason, lazy_unmount, unmount
 from recovery_kits.filesystem.validation import findings
 from recovery_kits.linux import selinux
@@ -108,6 +109,7 @@ class FilesystemKit(
         super().__init__(parameters, tools)
         self._disk_identity = DiskIdentityRecord(tools.site.state_dir / "disks" / tools.tag, tools.log)
         self._hung = 0.0, 0.0  # The loop times at which the latest series of hung probes began and ended.
+        self._shared_probe = SharedProbe()
 
     @classmethod
     def notes(cls, parameters: FilesystemParameters) -> tuple[str, ...]:
@@ -193,7 +195,11 @@ class FilesystemKit(
             return Check.unknown(f"cannot determine what is mounted: {problem}")
         if reason := self._mount_problem(state):
             return Check.failed(reason)
-        return await self._timed_probe()
+        assert state.top is not None
+        if "ro" in self.parameters.flags:
+            return await self._timed_probe()
+        device = state.top.device_number
+        return await self._shared_probe.run(device, self._timed_probe, may_skip=self.parameters.is_bind)
 
     async def recover(self) -> None:
         """Mount the filesystem again if it is not mounted, or remount it read-write if it became read-only.
