@@ -32,6 +32,7 @@ from tests.bench import (
     mirror_return,
     mirror_switchover,
     outages,
+    real_stack,
     restore,
     route_flip,
     scaling,
@@ -92,6 +93,10 @@ def main() -> int:
 def _benchmarks(*, quick: bool, mirror_rows: Sequence[str] = ()) -> dict[str, Callable[[], Iterator[Figure]]]:
     times = 3 if quick else 10
     return {
+        "stack": lambda: real_stack.figures(3 if quick else 5, 60 if quick else 120, None),
+        "stack-previous": lambda: real_stack.figures(
+            3 if quick else 5, 60 if quick else 120, PREVIOUS_RELEASE
+        ),
         "balanced": lambda: outages.outages("balanced", times),
         "fast": lambda: outages.outages("fast", times),
         "releases": lambda: outages.switchover_by_release(2 * times),
