@@ -246,10 +246,12 @@ def _build_diagnosis(agent: Agent) -> DiagnosisMonitor:
     from agent.services.space.gauge import Gauge
 
     gauge = Gauge(agent.run_program, agent.state_dir)
+    investigator = Investigator(agent.run_program, gauge, agent.redact, agent.context.cluster)
+    agent.overtime.read_last_message = investigator.read_last_message
     return DiagnosisMonitor(
         agent.context,
         agent.activity,
-        Investigator(agent.run_program, gauge, agent.redact, agent.context.cluster),
+        investigator,
         kits=lambda: agent.kits,
         monitor_of=agent.monitor_of,
         redact=agent.redact,

@@ -309,8 +309,9 @@ class ActionRunner:
         futures: list[asyncio.Future[Any]] = [task, running.cancelled, running.ended]
         watch = None
         if isinstance(kit, ShowsWorkload) and self._overtime.may_prolong(tag):
-            is_exempt = partial(_limits_start, self._monitor_of(tag))
-            watch = asyncio.create_task(self._overtime.watch(tag, kit, is_exempt), name=f"progress of {tag}")
+            monitor = self._monitor_of(tag)
+            signs = (partial(_limits_start, monitor), partial(_serves_only_others, monitor))
+            watch = asyncio.create_task(self._overtime.watch(tag, kit, *signs), name=f"progress of {tag}")
         try:
             while (left_s := self._time_left_s(running, clock())) > 0:
                 done, _ = await asyncio.wait(futures, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
@@ -425,6 +426,11 @@ class ActionRunner:
 def _limits_start(monitor: HealthMonitor | None) -> bool:
     """Return whether a start waits for a health check that has its own timeout or gets error responses."""
     return monitor is not None and monitor.is_awaited and not monitor.probe.may_prolong_start
+
+
+async def _serves_only_others(monitor: HealthMonitor | None) -> bool:
+    """Return whether a start waits for an HTTP check that times out, while its port answers other clients."""
+    return monitor is not None and monitor.is_awaited and await monitor.probe.hangs_beside_answers()
 
 
 def _needs_diagnosis(task: asyncio.Task[Check], action: Action, monitor: HealthMonitor) -> bool:

@@ -6,7 +6,9 @@ progress then grants another half of the timeout. The unit or the container enfo
 Invariants:
 - A timeout that the configuration sets is never prolonged, and neither is an action after a lost lease.
 - A start needs disk I/O or a request for more time, because a process that spins also uses the CPU.
-- For a stop, any activity of the application is enough, because killing it loses data.
+- For a stop, any activity of the application is enough, because killing it loses data. The exception is the
+  timer of an idle unit that has neither a stop timeout nor storage that moves.
+- The disk I/O of a recovered server that answers clients, but not its check, is only its access log.
 - An action without progress times out exactly as it would without this module.
 """
 
@@ -14,47 +16,85 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Collection
+import time
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 
+from agent.config.model import Config, ResourceSetup
 from agent.core.context import NodeContext
 from agent.core.effects import Kind, Notice, Severity, StartAction, notify
 from agent.core.enums import REMOVALS, Action, Outcome
-from agent.core.ids import Tag
+from agent.core.ids import HierarchyId, Tag
 from agent.core.phrases import message
 from agent.core.policy import planned_work
 from agent.core.resources.machine import HierarchyMachine
 from agent.executor.terminations import TerminationLog
-from agent.executor.work_meter import WorkMeter
+from agent.executor.work_meter import Work, WorkMeter
 from agent.system.clock import boottime_ms
 from agent.system.conditions import Conditions
+from recovery_kits import registry
 from recovery_kits.sdk.bystanders import Bystander
+from recovery_kits.sdk.traces import LeavesTraces, Traces
 from recovery_kits.sdk.workload import PlannedStops, ShowsWorkload
 
 END_WAIT = "end-wait"  # The verb of the control request with which the operator ends a prolonged action.
 SAMPLES_PER_TIMEOUT = 60
+LOG_INTERVAL_SHARE = 0.45  # The log of a stop is read at this share of its timeout.
 MIN_DISK_BYTES = 1 << 20  # Less than this in half of a timeout may be only the log of a retry loop.
+# An idle process stays below both limits with its timers and the wake-ups of its threads.
+MIN_CPU_SHARE = 0.02
+MIN_WRITTEN_BYTES = 4_096
 _STARTS = frozenset({Action.RESTORE, Action.RECOVER})
+
+
+def ignores_timers(config: Config, name: HierarchyId) -> bool:
+    """Return whether a hierarchy has the defaults of 0.7, and no resource that may provide storage."""
+    if name not in config.with_0_7_defaults:
+        return False
+    resources = next(spec.resources for spec in config.cluster.hierarchies if spec.name == name)
+    return not any(_may_provide_storage(config.resources[resource.tag]) for resource in resources)
+
+
+def _may_provide_storage(setup: ResourceSetup) -> bool:
+    if setup.kit == "systemd":
+        return any(parameters.unit.endswith(".mount") for parameters in setup.parameters.values())
+    return not {"disks", "files"}.isdisjoint(registry.kits()[setup.kit].brings)
 
 
 class ProgressWatch:
     """The search for signs of progress in one start or planned stop."""
 
-    def __init__(self, action: Action) -> None:
+    def __init__(self, action: Action, *, ignores_timers: bool = False) -> None:
+        """Create the watch. With `ignores_timers`, an idle unit without a stop timeout makes no progress."""
         self._action = action
+        self._ignores_timers = ignores_timers
+        self._sampled_at_s = time.monotonic()
+        self._written_bytes = 0  # The output since it last counted as progress.
         self._meter = WorkMeter()
         self._disk_bytes = 0  # The disk I/O since the last sign of progress.
 
-    async def has_progressed(self, kit: ShowsWorkload) -> bool:
+    async def has_progressed(self, kit: ShowsWorkload, *, ignores_disk: bool = False) -> bool:
         """Take a sample, and return whether it shows progress."""
         workload = await kit.find_workload(self._action)
         work = await asyncio.to_thread(self._meter.measure, workload)
-        self._disk_bytes += work.disk_bytes
+        is_idle = self._is_idle(work) and self._ignores_timers and workload.lacks_stop_timeout
+        self._disk_bytes += 0 if ignores_disk else work.disk_bytes
         if self._disk_bytes >= MIN_DISK_BYTES:
             self._disk_bytes = 0
             return True
         is_stop = self._action in REMOVALS
-        return workload.has_requested_time or (is_stop and (work.cpu_ns > 0 or work.awaits_disk))
+        is_active = work.awaits_disk or (work.cpu_ns > 0 and not is_idle)
+        return workload.has_requested_time or (is_stop and is_active)
+
+    def _is_idle(self, work: Work) -> bool:
+        """Return whether a sample shows neither writes, nor a wait for a disk, nor appreciable CPU time."""
+        elapsed_s = time.monotonic() - self._sampled_at_s
+        self._sampled_at_s += elapsed_s
+        self._written_bytes += work.written_bytes
+        if self._written_bytes >= MIN_WRITTEN_BYTES:
+            self._written_bytes = 0
+            return False
+        return not (work.disk_bytes or work.is_blocked or work.cpu_ns / 1e9 >= MIN_CPU_SHARE * elapsed_s)
 
 
 @dataclass
@@ -68,17 +108,33 @@ class _WatchedAction:
     granted_until_s: float = -math.inf
 
 
+async def _read_no_message(_tag: Tag, _traces: Traces, _since: float) -> str:
+    return ""
+
+
+async def _serves_nobody() -> bool:
+    return False
+
+
 class Overtime(PlannedStops):
     """The extra time of this node's running starts and stops."""
 
     def __init__(
-        self, conditions: Conditions | None = None, emit: Callable[[Notice], object] = lambda _notice: None
+        self,
+        conditions: Conditions | None = None,
+        emit: Callable[[Notice], object] = lambda _notice: None,
+        *,
+        ignores_timers: Callable[[HierarchyId], bool] = lambda _name: False,
     ) -> None:
+        self._ignores_timers = ignores_timers
+        # Returns the masked line that an application has logged since a time, or "". It raises no exception.
+        self.read_last_message: Callable[[Tag, Traces, float], Awaitable[str]] = _read_no_message
         self._conditions = conditions or Conditions(emit)
         self._emit = emit
         self._context: NodeContext | None = None
         self._actions = dict[Tag, _WatchedAction]()
         self._unstarted = set[Tag]()  # The resources whose last start has not succeeded.
+        self._last_messages = dict[Tag, str]()  # Each lasts from a slow stop through its forced stop.
         self._terminations = TerminationLog(emit)
 
     def after_step(self, context: NodeContext) -> None:
@@ -93,6 +149,8 @@ class Overtime(PlannedStops):
             return
         tag = request.tag
         spec = machine.spec_of(tag)
+        if request.action is not Action.FORCE_REMOVE:
+            self._last_messages.pop(tag, None)
         if request.action in _STARTS:
             self._unstarted.add(tag)
             self._actions[tag] = _WatchedAction(request, request.most_ms if spec.may_prolong_start else 0)
@@ -133,6 +191,8 @@ class Overtime(PlannedStops):
             return
         action.is_kill_reported = True
         text = message("planned-kill", tag=tag)
+        if line := self._last_messages.get(Tag(tag)):
+            text = message("planned-kill-logged", tag=tag, why=line)
         name = action.request.hierarchy
         effect = notify(boottime_ms(), Kind.STOP_FORCED, Severity.ALARM, text, hierarchy=name, tag=Tag(tag))
         self._emit(effect.notice)
@@ -149,20 +209,44 @@ class Overtime(PlannedStops):
         tag = request.tag
         is_stop = request.action in REMOVALS
         text = message("stop-prolonged", tag=tag) if is_stop else message("start-prolonged", tag=tag)
+        if line := self._last_messages.get(tag):
+            text = message("stop-prolonged-logged", tag=tag, why=line)
         self._conditions.set(Kind.ACTION_PROLONGED, tag, text, hierarchy=request.hierarchy, tag=tag)
 
-    async def watch(self, tag: Tag, kit: ShowsWorkload, is_exempt: Callable[[], bool]) -> None:
-        """Grant time for the progress of a resource's action, except while `is_exempt`, until cancelled."""
+    async def watch(
+        self,
+        tag: Tag,
+        kit: ShowsWorkload,
+        is_exempt: Callable[[], bool],
+        serves_only_others: Callable[[], Awaitable[bool]] = _serves_nobody,
+    ) -> None:
+        """Grant time for the progress of a resource's action, except while `is_exempt`, until cancelled.
+
+        `serves_only_others` returns whether the application answers clients while its health check hangs.
+        """
         action = self._actions[tag]
+        request = action.request
         clock = asyncio.get_running_loop().time
-        timeout_s = action.request.limit_ms / 1_000
+        timeout_s = request.limit_ms / 1_000
         latest_s = clock() + action.max_ms / 1_000
-        progress = ProgressWatch(action.request.action)
-        await asyncio.sleep(timeout_s / 2)
+        progress = ProgressWatch(request.action, ignores_timers=self._ignores_timers(request.hierarchy))
+        async with asyncio.TaskGroup() as group:
+            if action.is_planned_stop and isinstance(kit, LeavesTraces):
+                group.create_task(self._follow_log(request, kit.traces()))
+            await asyncio.sleep(timeout_s / 2)
+            while True:
+                is_only_logging = request.action is Action.RECOVER and await serves_only_others()
+                if await progress.has_progressed(kit, ignores_disk=is_only_logging) and not is_exempt():
+                    action.granted_until_s = min(clock() + timeout_s / 2, latest_s)
+                await asyncio.sleep(timeout_s / SAMPLES_PER_TIMEOUT)
+
+    async def _follow_log(self, request: StartAction, traces: Traces) -> None:
+        """Keep the last message of a slow stop up to date."""
+        since = time.time()
         while True:
-            if await progress.has_progressed(kit) and not is_exempt():
-                action.granted_until_s = min(clock() + timeout_s / 2, latest_s)
-            await asyncio.sleep(timeout_s / SAMPLES_PER_TIMEOUT)
+            await asyncio.sleep(request.limit_ms / 1_000 * LOG_INTERVAL_SHARE)
+            if line := await self.read_last_message(request.tag, traces, since):
+                self._last_messages[request.tag] = line
 
     def _find_machine(self, request: StartAction) -> HierarchyMachine | None:
         machine = self._context.machines.get(request.hierarchy) if self._context else None

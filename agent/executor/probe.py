@@ -29,7 +29,7 @@ from agent.core import legacy_text
 from agent.core.enums import Health
 from agent.core.ids import NodeId, Tag
 from agent.core.phrases import message
-from agent.executor.adaptive_timeout import AdaptiveTimeout, CheckTimeoutError
+from agent.executor.adaptive_timeout import MAX_SILENCE_S, AdaptiveTimeout, CheckTimeoutError
 from agent.executor.check_runner import own_finding
 from agent.executor.http_response import MAX_BODY_BYTES, BadResponseError, Response, parse_response
 from agent.executor.other_clients import OtherClients
@@ -37,11 +37,12 @@ from agent.system.addresses import is_local
 from agent.system.blocking import BlockingRunner
 from agent.system.pem import openssl_path
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit, Tools
-from recovery_kits.linux.connections import DynamicAddresses
+from recovery_kits.linux.connections import AcceptCounter, DynamicAddresses
 from recovery_kits.linux.exhaustion import is_resource_exhaustion
 from recovery_kits.linux.script_checks import script_findings
 
 _HEALTHY_STATUSES = range(200, 400)
+_LOOPBACK = frozenset({"127.0.0.1", "::1"})
 _DISK_TIMEOUT_S = 2.0
 _CERTIFICATE_EXPIRED = 10  # OpenSSL's X509_V_ERR_CERT_HAS_EXPIRED.
 
@@ -127,6 +128,10 @@ class Probe:
     def may_prolong_start(self) -> bool:
         """Return whether a start may wait longer for this check: it has no start timeout and no response."""
         return self.settings.start_timeout_ms is None and not self.symptom.is_response
+
+    async def hangs_beside_answers(self) -> bool:
+        """Return whether the last HTTP request has timed out, although the port answers other clients."""
+        return self.symptom is Symptom.HUNG and await self._others.were_answered(MAX_SILENCE_S)
 
     def is_same_check(self, other: Probe) -> bool:
         """Return whether another probe of this resource has the same configuration."""
@@ -220,7 +225,10 @@ class Probe:
             if not self._request:
                 return Check.ok()
             writer.write(self._request)
-            return self._evaluate(await _read_response(reader))
+            response = await _read_response(reader)
+            if endpoint.host in _LOOPBACK:  # Otherwise, each check would make the agent list all connections.
+                AcceptCounter.discount_own()
+            return self._evaluate(response)
         finally:
             writer.transport.abort()
 

@@ -22,6 +22,8 @@ class Work(NamedTuple):
     cpu_ns: int = 0
     disk_bytes: int = 0
     awaits_disk: bool = False  # Whether a thread waits for a working disk. A long fsync advances no counter.
+    written_bytes: int = 0  # The output of write calls, also to a tmpfs, a pipe or a socket.
+    is_blocked: bool = False  # Whether a thread waits for a disk, even for one that completes nothing.
 
 
 class WorkMeter:
@@ -32,7 +34,7 @@ class WorkMeter:
         self._flushed_pages = 0
 
     def measure(self, workload: Workload) -> Work:
-        """Return the work since the previous call, without the CPU time of stop commands. May block."""
+        """Return the work since the previous call, without stop commands' CPU time and output. May block."""
         commands = _add_descendants(workload.command_pids)
         current = {pid: work for pid in workload.pids if (work := _read_counters(pid)) is not None}
         if not current:  # The kit's query may have failed, so the previous counters remain the baseline.
@@ -43,12 +45,15 @@ class WorkMeter:
         previous = self._previous or current
         self._previous = current
         cpu_ns = disk_bytes = 0
+        written_bytes = 0
         for pid, work in current.items():
             before = previous.get(pid, Work())
             disk_bytes += max(0, work.disk_bytes - before.disk_bytes)
             if pid not in commands:
                 cpu_ns += max(0, work.cpu_ns - before.cpu_ns)
-        return Work(cpu_ns, disk_bytes, is_flushing and any(work.awaits_disk for work in current.values()))
+                written_bytes += max(0, work.written_bytes - before.written_bytes)
+        is_blocked = any(work.awaits_disk for work in current.values())
+        return Work(cpu_ns, disk_bytes, is_flushing and is_blocked, written_bytes, is_blocked)
 
 
 def _read_counters(pid: int) -> Work | None:
@@ -62,7 +67,8 @@ def _read_counters(pid: int) -> Work | None:
         fields = procfs.read_fields(pid, "io")
     except OSError:
         return Work(cpu_ns)
-    return Work(cpu_ns, int(fields["read_bytes"]) + int(fields["write_bytes"]), _is_blocked(pid))
+    disk_bytes = int(fields["read_bytes"]) + int(fields["write_bytes"])
+    return Work(cpu_ns, disk_bytes, _is_blocked(pid), int(fields["wchar"]))
 
 
 def _is_blocked(pid: int) -> bool:

@@ -92,6 +92,13 @@ class AcceptCounter:
     The kernel's file stays open between reads, because opening it costs more than reading it.
     """
 
+    _own = 0  # The connections that this process has made to loopback, which no client can have made.
+
+    @classmethod
+    def discount_own(cls) -> None:
+        """Leave out one connection on which a server on loopback has answered this process."""
+        cls._own += 1
+
     def __init__(self) -> None:
         self._file: int | None = None
 
@@ -100,7 +107,7 @@ class AcceptCounter:
         if self._file is None:
             self._file = os.open("/proc/thread-self/net/snmp", os.O_RDONLY)
         table = os.pread(self._file, 16_384, 0)
-        return int(table[table.rindex(b"\nTcp: ") :].split(maxsplit=7)[6])  # PassiveOpens
+        return int(table[table.rindex(b"\nTcp: ") :].split(maxsplit=7)[6]) - self._own  # PassiveOpens
 
     def close(self) -> None:
         """Close the file. The next `read` opens it again."""

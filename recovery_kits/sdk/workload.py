@@ -17,6 +17,7 @@ class Workload(NamedTuple):
     # The root processes of stop commands. Such a command may only be polling a frozen application.
     command_pids: Collection[int] = ()
     has_requested_time: bool = False  # Whether the application has had its supervisor extend a timeout.
+    lacks_stop_timeout: bool = False  # Whether the supervisor would wait indefinitely for the stop.
 
 
 class ShowsWorkload(ABC):

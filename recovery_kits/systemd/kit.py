@@ -210,6 +210,7 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload, LeavesTraces):
             pids=[pid for unit in units for pid in unit.pids()],
             command_pids=[unit.control_pid for unit in units if unit.control_pid],
             has_requested_time=any(unit.has_extended_start for unit in units),
+            lacks_stop_timeout=all(unit.lacks_stop_timeout for unit in units if unit.pids()),
         )
 
     async def _remove_guard(self) -> None:

@@ -14,8 +14,13 @@ import pytest
 
 from agent.cli import exits
 from agent.config.tables import ResourceTable
-from agent.executor import work_meter
+from agent.executor import overtime, work_meter
+from agent.executor.other_clients import OtherClients
+from agent.executor.probe import Probe, Symptom
 from agent.executor.work_meter import Work
+from agent.services.diagnosis.investigation import Investigator
+from recovery_kits.contract import Check
+from recovery_kits.sdk.traces import LeavesTraces, Traces
 from recovery_kits.sdk.workload import ShowsWorkload, Workload
 from tests.support.virtual_cluster import cluster_toml, resource_toml, simulate
 from tests.support.virtual_cluster.devices import VirtualKit
@@ -30,8 +35,14 @@ LOSS = "planned work had to kill app-db, so data that it had not saved may be lo
 def application(monkeypatch):
     """Return the rates at which the application works, and the duration of its next start."""
     application = SimpleNamespace(cpu_ns=1, disk_bytes=0, requests_time=False, start_s=0)
+    vars(application).update(written_bytes=0, is_blocked=False, lacks_stop_timeout=True)
 
-    class ObservedKit(VirtualKit, ShowsWorkload):
+    class ObservedKit(VirtualKit, ShowsWorkload, LeavesTraces):
+        brings = ()
+
+        def traces(self):
+            return Traces()
+
         async def restore(self):
             await super().restore()
             start_s, application.start_s = application.start_s, 0
@@ -42,14 +53,16 @@ def application(monkeypatch):
             await super().force_remove()
 
         async def find_workload(self, _action):
-            return Workload([1], has_requested_time=application.requests_time)
+            return Workload([1], (), application.requests_time, application.lacks_stop_timeout)
 
     def read_counters(_pid):
         seconds = int(time.monotonic())
-        return Work(seconds * application.cpu_ns, seconds * application.disk_bytes)
+        rates = (application.cpu_ns, application.disk_bytes)
+        written_bytes = seconds * application.written_bytes
+        return Work(*(seconds * rate for rate in rates), application.is_blocked, written_bytes)
 
     def core_limits(table, original=ResourceTable.core_limits):
-        return replace(original(table), remove_ms=12_000, restore_ms=30_000)
+        return replace(original(table), remove_ms=12_000, restore_ms=30_000, recover_ms=30_000)
 
     monkeypatch.setattr("tests.support.virtual_cluster.system.VirtualKit", ObservedKit)
     monkeypatch.setattr("agent.cli.common.polling.POLL_INTERVAL_S", 1.0)
@@ -243,4 +256,84 @@ def test_start_outlasts_default_timeout_only_with_progress(application, behaviou
         assert (await cluster["a"].kage("switchover")).code == (0 if seconds == 40 else 1)
         assert durations_s(cluster["b"], "restore") == [seconds]
 
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(
+    ("defaults", "behaviour", "is_killed"),
+    [
+        pytest.param("0.7", {}, True, id="timer"),
+        pytest.param("0.7", {"written_bytes": 80}, True, id="wake-ups"),
+        pytest.param("0.6", {}, False, id="older-defaults"),
+        pytest.param("0.7", {"has_storage": True}, False, id="storage"),
+        pytest.param("0.7", {"lacks_stop_timeout": False}, False, id="own-timeout"),
+        pytest.param("0.7", {"disk_bytes": 4_096}, False, id="slow-save"),
+        pytest.param("0.7", {"written_bytes": 4_096}, False, id="slow-upload"),
+        pytest.param("0.7", {"is_blocked": True}, False, id="slow-disk"),
+        pytest.param("0.7", {"cpu_ns": 50_000_000}, False, id="computing"),
+    ],
+)
+def test_only_idle_unit_without_storage_gets_default_timeout(
+    monkeypatch, application, defaults, behaviour, is_killed
+) -> None:
+    async def scenario(cluster):
+        header = "[hierarchy.app]\n"
+        await cluster.start(cluster_toml(stop="30s").replace(header, f'{header}defaults = "{defaults}"\n'))
+        assert (LOSS in (await cluster["a"].kage("switchover")).stderr) == is_killed
+        assert durations_s(cluster["a"], "remove")[-1] == (12 if is_killed else 30)
+
+    vars(application).update({"cpu_ns": 2_000_000} | behaviour)
+    if behaviour.get("has_storage"):
+        monkeypatch.setattr(overtime, "_may_provide_storage", lambda _setup: True)
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("cpu_ns", [0, 1])
+def test_waiting_command_shows_last_message_of_application(monkeypatch, application, cpu_ns) -> None:
+    async def read_logs(_self, _subject, findings):
+        findings.lines += ["Saving", "12:00:00 Error trying to save, can't exit", "Ready"]
+
+    async def scenario(cluster):
+        await cluster.start(cluster_toml(stop="30s"))
+        warning = " ".join((await cluster["b"].kage("switchover")).stderr.split())
+        assert "Error trying to save, can't exit" in warning
+        assert ("kage recover app-db --end-wait" if cpu_ns else LOSS) in warning
+
+    application.cpu_ns = cpu_ns
+    monkeypatch.setattr(Investigator, "_read_logs", read_logs)
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(
+    ("symptom", "answers_others", "requests_time", "is_prolonged"),
+    [
+        pytest.param(Symptom.HUNG, True, False, False, id="access-log"),
+        pytest.param(Symptom.HUNG, False, False, True, id="loading-behind-open-port"),
+        pytest.param(Symptom.OTHER, True, False, True, id="tcp-check"),
+        pytest.param(Symptom.HUNG, True, True, True, id="extending"),
+    ],
+)
+def test_disk_io_prolongs_recovery_unless_only_the_check_hangs(
+    monkeypatch, application, symptom, answers_others, requests_time, is_prolonged
+) -> None:
+    failing = set()
+
+    async def attempt(probe):
+        await asyncio.sleep(0.5)
+        probe.symptom = symptom
+        return Check.failed("timed out") if probe._tools.node in failing else Check.ok()
+
+    async def were_answered(_self, _within_s):
+        return answers_others
+
+    async def scenario(cluster):
+        await cluster.start(cluster_toml() + "health-check.port = 80")
+        failing.add("a")
+        await asyncio.sleep(80)
+        assert cluster.hosts_running("app-db") == ["a" if is_prolonged else "b"]
+        assert bool(cluster["a"].notices("action-prolonged")) == is_prolonged
+
+    vars(application).update(disk_bytes=1 << 20, requests_time=requests_time)
+    monkeypatch.setattr(Probe, "attempt", attempt)
+    monkeypatch.setattr(OtherClients, "were_answered", were_answered)
     simulate(scenario)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import ssl
 import subprocess
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, cast
 
@@ -24,6 +24,7 @@ from agent.executor.http_response import (
 from agent.executor.probe import Probe
 from agent.process.runner import Runner
 from recovery_kits.contract import Aws, Check, Run, Tools
+from recovery_kits.linux import connections
 from tests.support.capabilities import needs, program
 from tests.support.health_server import health_server, response
 from tests.support.ports import free_port
@@ -172,3 +173,15 @@ def test_parser_returns_whole_response_or_waits_and_survives_corruption() -> Non
 def test_parser_rejects_endless_headers() -> None:
     with pytest.raises(BadResponseError, match="incomplete after"):
         parse_response(b"HTTP/1.1 200 OK\r\n" + b"A: b\r\n" * (MAX_RESPONSE_BYTES // 6), closed=False)
+
+
+@pytest.mark.parametrize(("reply", "count"), [(response(500), 1), (b"", 0)], ids=["answered", "unanswered"])
+@on_loop
+async def test_answered_check_does_not_count_as_a_new_client(monkeypatch, reply, count):
+    monkeypatch.setattr(connections.os, "pread", lambda *_: b"\nTcp: 1 2 3 4 5 70 8")
+    with closing(connections.AcceptCounter()) as counter:
+        before = counter.read()
+        async with health_server() as server:
+            server.reply = reply
+            await probe(port=server.port)
+        assert before - counter.read() == count

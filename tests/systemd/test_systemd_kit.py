@@ -224,12 +224,25 @@ def test_units_without_timeouts_get_overtime_only_for_progress(box: SystemdConta
     polls = "ExecStop=sh -c 'kill -STOP $MAINPID; while sleep 0.5; do :; done'"
     reads = f"dd if={sys.executable} of=/dev/null iflag=direct bs=1M count=2"
     extends = "systemd-notify EXTEND_TIMEOUT_USEC=30000000"
+    # After SIGTERM, the program exits once its timer has run a statement for 20 s.
+    ticks = """exec python3 -c '
+import os, signal, time
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+os.system("systemd-notify --ready")
+signal.sigwait([signal.SIGTERM])
+file = open("/run/dump", "wb", buffering=0)
+for _ in range(200):
+    time.sleep(0.1)
+    {}'"""
     late = "timed out after 16 s"
     units = {
         "recovering-start": (f"{repeat(reads)}; {ready}", "", "ok"),
         "extending-start": (f"{repeat(extends)}; {ready}", "TimeoutStartSec=6", "ok"),
         "spinning-start": ("while :; do read -r _ </etc/passwd; done", "Nice=19", late),
         "saving-stop": (f"trap '{repeat(':')}; exit' TERM; {ready}", "KillMode=mixed", "ok"),
+        "cache-idle-stop": (ticks.format("pass"), "", late),
+        "cache-saving-stop": (ticks.format("file.write(bytes(500))"), "", "ok"),
+        "cache-limited-stop": (ticks.format("pass"), "TimeoutStopSec=60", "ok"),
         "frozen-stop": (f"trap '' TERM; {ready}", "", late),
         "polled-frozen-stop": (ready, polls, late),
     }

@@ -10,6 +10,8 @@ from agent.api.errors import ApiError
 from agent.cli.common.aborts import events_since
 from agent.cli.ui.terminal import print_error
 
+_PHRASES = frozenset({"planned-kill", "planned-kill-logged", "processes-terminated"})
+
 
 class KillReporter:
     """The reporter of the kills since `elapsed_s` before its creation."""
@@ -25,5 +27,5 @@ class KillReporter:
         except ApiError:
             return  # The command's result does not depend on the events.
         for event in events_since(history, self._since_time):
-            if (event.phrase or {}).get("id") in {"planned-kill", "processes-terminated"}:
+            if (event.phrase or {}).get("id") in _PHRASES:
                 print_error(f"warning: on {event.node}, {event.text}")

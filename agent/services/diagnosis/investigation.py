@@ -19,6 +19,7 @@ from pathlib import Path
 
 from agent.config.redaction import HIDDEN
 from agent.core.ids import Tag
+from agent.core.messages import shorten_reason
 from agent.runtime.view import ClusterView
 from agent.services.diagnosis import logs
 from agent.services.diagnosis.findings import NO_SPACE, READ_ONLY, Filesystem, Findings
@@ -29,7 +30,7 @@ from recovery_kits.contract import CommandFailed, Storage
 from recovery_kits.filesystem.kit import PROBE_FILE
 from recovery_kits.filesystem.mounts import Mount, top_mount
 from recovery_kits.linux.sockets import PortHolder, tcp_listeners
-from recovery_kits.sdk.log_lines import MAX_LINES, make_plain
+from recovery_kits.sdk.log_lines import MAX_LINES, find_decisive_line, make_plain, strip_prefix
 from recovery_kits.sdk.output import read_output
 from recovery_kits.sdk.traces import Traces
 
@@ -93,6 +94,15 @@ class Investigator:
         await _run_steps(
             subject, [self._measure_named(subject, findings), self._find_holders(subject, findings)]
         )
+
+    async def read_last_message(self, tag: Tag, traces: Traces, since: float) -> str:
+        """Return the error that an application has logged since a time, or else its last line, or ""."""
+        period = logs.Period(since, time.time())
+        subject = Subject(tag=tag, period=period, traces=traces, dependencies=(), storages={})
+        findings = Findings(detail="", is_start=False)
+        await _run_steps(subject, [self._read_logs(subject, findings)])
+        lines = [line for line in findings.lines if line.strip()]
+        return shorten_reason(find_decisive_line(lines) or strip_prefix("".join(lines[-1:])))
 
     async def _read_logs(self, subject: Subject, findings: Findings) -> None:
         traces = subject.traces
