@@ -13,7 +13,7 @@ import socket
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 from urllib.parse import quote, urlencode
 
 import msgspec
@@ -52,11 +52,13 @@ from agent.decoding import decode_json
 from agent.pools.reports import PoolShown
 from agent.pools.start_order import Together
 from agent.services.config_files import messages as config_files
-from agent.services.config_files.follow import messages as following
 from agent.services.hosts import messages as hosts
 from agent.system import procfs
 from agent.system.instance_lock import is_restarting
 from agent.system.operation_record import OperationRecord
+
+if TYPE_CHECKING:
+    from agent.services.config_files.follow.messages import Preview, PreviewRequest
 
 T = TypeVar("T")
 
@@ -216,8 +218,11 @@ class AgentClient:
         body = msgspec.json.encode({"node": node, "request": request})
         return client._post_command("/v1/files", body, config_files.FileReport)  # noqa: SLF001
 
-    def preview_files(self, node: str, request: following.PreviewRequest) -> following.Preview:
+    def preview_files(self, node: str, request: PreviewRequest) -> Preview:
         """Have `node` describe or judge settings. Raise `NotOffered` if the local agent is too old."""
+        # That module imports asyncio, which would slow down the start of every command.
+        from agent.services.config_files.follow import messages as following  # noqa: PLC0415
+
         client = copy.copy(self)
         client._timeout_s += following.TIMEOUT_S  # noqa: SLF001
         body = msgspec.json.encode({"node": node, "request": request})

@@ -53,6 +53,7 @@ from agent.services.diagnosis.monitor import DiagnosisMonitor
 from agent.services.drill_cleanup import DrillCleanup
 from agent.services.gateways import GatewayService
 from agent.services.health_policies import HierarchyHealth
+from agent.services.missed_addresses import MissedAddressMonitor
 from agent.services.name_collision import NameCollisionDetector
 from agent.services.outdated_data import OutdatedDataMonitor
 from agent.services.pools.coordinator import Coordinator
@@ -114,6 +115,7 @@ RESTARTABLE: dict[str, tuple[object, str]] = {
     "gateways": (GatewayService, "run"),
     "balancer overrides": (OverrideSync, "run"),
     "account drift": (AccountMonitor, "run"),
+    "missed addresses": (MissedAddressMonitor, "run"),
     "unused routes": (UnusedRoutes, "run"),
     "store check": (StoreCheck, "run"),
     "diagnosis": (DiagnosisMonitor, "run"),

@@ -26,7 +26,7 @@ def on_virtual_loop(test):
     @functools.wraps(test)
     def run(**fixtures):
         with (
-            patch("agent.system.blocking.start_thread", _run_inline),
+            patch("agent.system.threads.start_thread", _run_inline),
             patch("asyncio.to_thread", _to_thread_inline),
             asyncio.Runner(loop_factory=VirtualTime().loop) as runner,
         ):

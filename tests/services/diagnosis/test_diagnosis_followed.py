@@ -22,6 +22,7 @@ from tests.services.diagnosis.test_diagnosis_cluster import (
     application,  # noqa: F401 (a fixture)
 )
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, simulate
+from tests.support.virtual_cluster.devices import VirtualKit
 
 pytestmark = pytest.mark.slow
 
@@ -46,8 +47,13 @@ def install_set(state_dir: Path, file: Path) -> str:
 def test_failed_start_names_followed_settings_only_until_they_have_run(
     application: Application,  # noqa: F811
     tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
     story: str,
 ) -> None:
+    async def remove(kit: VirtualKit, original=VirtualKit.remove) -> None:
+        await asyncio.sleep(0.02)  # Even for a stopped unit, systemctl outlasts the measurement of the disk.
+        await original(kit)
+
     async def scenario(cluster: VirtualCluster) -> None:
         await cluster.start(CONFIG)
         file = tmp_path / "web.conf"
@@ -71,4 +77,5 @@ def test_failed_start_names_followed_settings_only_until_they_have_run(
         assert restores == (story == "untried")
         assert file.read_text() == "new"
 
+    monkeypatch.setattr(VirtualKit, "remove", remove)
     simulate(scenario)

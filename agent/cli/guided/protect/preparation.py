@@ -200,7 +200,7 @@ class Preparation:
                 for file in files:
                     path = file.difference.path
                     if _is_conflict(file):
-                        comparison.hold(path, message("prepare-conflict", name=self._name, node=node))
+                        comparison.hold(path, message("prepare-conflict", name=self._name))
                     elif error := file.copy(client).error:
                         failures[path] = error
                         continue
