@@ -104,6 +104,8 @@ def _move_to_best_standby(client: AgentClient, hierarchy: HierarchyView) -> tupl
     node, standbys = find_ready_standby(client, hierarchy.name)
     if node is None:
         return None, AnswerReport(accepted=False, text=describe_no_standby(hierarchy, standbys))
+    if node == hierarchy.owner:
+        return None, AnswerReport(accepted=False, text=f"{hierarchy.name} has just been moved off {node}")
     return node, client.bring_in_service(hierarchy.name, node)
 
 
