@@ -85,8 +85,7 @@ def test_standby_with_different_script_is_reported_not_ready(cluster: Cluster) -
     before = script.read_text()
     script.write_text(before + "# edited here alone\n")
     cluster.wait_until(lambda: lacks("cyde_5_0", "cyss_cbgrn"), TIMEOUT_S, "the difference is found")
-    assert found[0]["problem"].startswith("the file /mnt/disk/etc/script.sh differs from that on")
-    assert found[0]["problem"].endswith(" on db-01")
+    assert found[0]["problem"].startswith("the file /mnt/disk/etc/script.sh differs from that on db-01")
     cluster.wait_for_event(0, "db-02", "standby-not-ready")
     assert cluster.in_service("db-01"), "it is told, and nothing else"
     script.write_text(before)
