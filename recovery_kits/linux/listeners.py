@@ -32,3 +32,13 @@ def list_listeners() -> dict[str, Listener]:
                     is_dual_stack=address.version == 6 and address.is_unspecified and not bound.is_ipv6_only,
                 )
     return listeners
+
+
+def list_loopback_ports() -> set[tuple[str, int]]:
+    """Return the protocol and the port of each socket on loopback. This blocks, and may raise OSError."""
+    return {
+        (protocol, bound.port)
+        for protocol in ("TCP", "UDP")
+        for bound in bound_sockets(protocol)
+        if ip_address(bound.address).is_loopback
+    }

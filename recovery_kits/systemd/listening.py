@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from ipaddress import ip_address
 from typing import NamedTuple
@@ -16,7 +16,7 @@ from agent.system.address_coverage import STARTUP_S, Coverage, Listener, UnitSoc
 from agent.system.programs import find_program
 from recovery_kits import registry
 from recovery_kits.contract import Run
-from recovery_kits.linux.listeners import list_listeners
+from recovery_kits.linux.listeners import list_listeners, list_loopback_ports
 from recovery_kits.linux.sockets import socket_inodes
 from recovery_kits.sdk.output import read_output
 from recovery_kits.systemd.unit import UnitStatus, query_properties, query_unit
@@ -93,13 +93,22 @@ async def _query(run: Run, name: str) -> _Unit:
 def _inspect(units: Iterable[_Unit], address: str) -> Coverage:
     listeners = list_listeners()
     found = list[UnitSockets]()
-    is_served_otherwise = any(listener.address == address for listener in listeners.values())
+    is_served_otherwise = _has_dedicated_listener(listeners.values(), address)
     for unit in units:
         pids = {pid for part in unit.parts for pid in part.pids()}
         forwarders = set(filter(_is_container_process, pids))
         is_served_otherwise |= bool(forwarders)
         found.append(_describe(unit, socket_inodes(pids - forwarders), listeners))
     return Coverage(address=address, units=found, is_served_otherwise=is_served_otherwise)
+
+
+def _has_dedicated_listener(listeners: Collection[Listener], address: str) -> bool:
+    """Return whether a program listens at `address` by choice, unlike ntpd, which binds every address."""
+    ports = {(item.protocol, item.port) for item in listeners if item.address == address}
+    shared = ports & {(item.protocol, item.port) for item in listeners if item.address != address}
+    if shared:
+        ports -= shared & list_loopback_ports()
+    return bool(ports)
 
 
 def _describe(unit: _Unit, inodes: set[str], listeners: Mapping[str, Listener]) -> UnitSockets:

@@ -146,6 +146,20 @@ def test_other_program_serves_the_address_only_if_it_binds_exactly_that(host, mo
     assert bool(host.inspect().find_miss()) == is_missed
 
 
+@pytest.mark.parametrize(
+    ("others", "is_missed"),
+    [(["127.0.0.1", OWN], True), (["127.0.0.1"], False), ([OWN], False)],
+    ids=["ntpd", "proxy with a local port", "proxy with two addresses"],
+)
+def test_other_program_that_binds_every_address_hides_no_miss(host, monkeypatch, others, is_missed):
+    inode = str(os.fstat(host.bind(OWN).fileno()).st_ino)
+    monkeypatch.setattr(listening, "socket_inodes", lambda _: {inode})
+    port = host.bind(VIP, TCP).getsockname()[1]
+    for address in others:
+        host.bind(address, TCP, port)
+    assert bool(host.inspect().find_miss()) == is_missed
+
+
 @pytest.mark.parametrize(("bound", "is_covered"), [("0.0.0.0", True), (OWN, False)], ids=["wildcard", "own"])
 def test_socket_unit_listens_although_its_service_has_no_process(host, bound, is_covered):
     port = host.bind(bound, TCP).getsockname()[1]
