@@ -29,6 +29,7 @@ class Sockets:
 
     "start": those of the host at its start, like Kea. "watch": every address as it appears, like BIND.
     "fixed" and "socket": only the host's own. "wildcard": all. "late": a wildcard, after a slow start.
+    "scan": every address, but only some time after it has appeared, like ntpd.
     """
 
     def __init__(self, site, monkeypatch):
@@ -36,6 +37,7 @@ class Sockets:
         self.ways = {UNIT: "start"}
         self.restarts = []
         self.inspections = 0
+        self.inspections_with_address = 0
         site.agents.restart = self._restart
         monkeypatch.setattr(actions, "inspect_coverage", self._inspect)
         monkeypatch.setattr(address_order, "restart_goal", lambda *_: None)
@@ -59,12 +61,17 @@ class Sockets:
 
     async def _inspect(self, _run, names, address):
         self.inspections += 1
+        self.inspections_with_address += "app-ip" in self.site.resources
         return Coverage(address=address, units=[self._describe(name) for name in names])
 
     def _describe(self, unit):
         way = self.ways[unit]
         is_starting = way == "late" and self.inspections < 6
-        has_vip = {"start": bool(self.restarts), "watch": "app-ip" in self.site.resources}.get(way)
+        has_vip = {
+            "start": bool(self.restarts),
+            "watch": "app-ip" in self.site.resources,
+            "scan": self.inspections_with_address > 3,
+        }.get(way)
         addresses = (
             ["0.0.0.0"]
             if way in {"wildcard", "late"} and not is_starting
@@ -130,6 +137,13 @@ def test_unit_that_binds_new_addresses_by_itself_is_not_restarted(site, sockets,
     assert confirm(site, monkeypatch, words + AT_VIP)[0] == exits.OK
     assert sockets.restarts == []
     assert "app-ip" in sockets.order["app-service"]
+
+
+def test_bare_yes_waits_for_a_unit_that_binds_the_address_after_a_delay(site, sockets, monkeypatch):
+    monkeypatch.setattr(address_order, "BINDING_TIMEOUT_S", 60)
+    sockets.ways[UNIT] = "scan"
+    site.succeed(STATELESS + AT_VIP)
+    assert sockets.restarts == []
 
 
 def test_address_stays_last_for_a_wildcard(site, sockets):

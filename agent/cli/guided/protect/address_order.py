@@ -137,8 +137,16 @@ class AddressOrder:
 
     def find_problems(self, owner: str) -> tuple[list[str], list[str]]:
         """Return the faults and the notes about the addresses that the units miss on `owner`."""
+        check = coverage.AddressCheck(self._cluster, self._name)
+        misses = check.find_misses(owner)
+        if misses and self._address.tables and not self._restarted:
+            # The address is new, and a running unit may be about to bind it.
+            coverage.await_coverage(
+                self._cluster, self._inspect, lambda seen: seen.is_covered, BINDING_TIMEOUT_S
+            )
+            misses = check.find_misses(owner)
         problems = list[str]()
-        for found in coverage.AddressCheck(self._cluster, self._name).find_misses(owner):
+        for found in misses:
             unit = found.find_miss()
             assert unit is not None
             why = unit.describe_miss(found.address, owner)
