@@ -301,6 +301,19 @@ def test_only_an_unfinished_run_lets_a_repetition_copy(pair):
     assert pair.steps == []
 
 
+@pytest.mark.parametrize(("answer", "expected"), [("y", "new"), ("n", "old")])
+def test_repetition_of_a_killed_run_on_a_terminal_asks_again(pair, monkeypatch, answer, expected):
+    monkeypatch.setattr("sys.stdin.isatty", lambda: True)
+    monkeypatch.setattr(following, "read_line", iter(["y", answer]).__next__)
+    pair.write("web/main.conf", "new", "old")
+    pair.plan()
+    pair.preparation.record_pending()
+    pair.plan(is_new=False)
+    for step in pair.steps:
+        step.apply()
+    assert pair.standby_has("web/main.conf") == expected
+
+
 def test_nothing_is_copied_after_the_service_has_moved(pair):
     pair.write("web/main.conf", "new", "old")
     pair.plan("--follow", "--yes")

@@ -51,7 +51,7 @@ def ask_early(cluster: Cluster, name: str, differing: Sequence[str]) -> None:
     """Ask on a terminal, before the plan of new units, and let the answer stand for the option."""
     options = cluster.options
     follows = (cluster.hierarchy(name) or {}).get("follow")
-    if not _is_undecided(options) or options.dry_run or follows is False:
+    if not is_undecided(options) or options.dry_run or follows is False:
         return
     found = (
         f"The standbys have other settings than {cluster.me}: {list_paths(differing)}.\n" if differing else ""
@@ -67,7 +67,7 @@ def ask_early(cluster: Cluster, name: str, differing: Sequence[str]) -> None:
 
 def offer(cluster: Cluster, name: str) -> None:
     """Ask the operator whether settings should follow, unless the run is unattended or has decided it."""
-    if not _is_undecided(cluster.options):
+    if not is_undecided(cluster.options):
         return
     table = cluster.hierarchy(name) or {}
     if "follow" in table or not _is_supported(cluster):
@@ -79,7 +79,7 @@ def offer(cluster: Cluster, name: str) -> None:
         print_line(f"Changed settings of {name} now follow to the standbys.")
 
 
-def _is_undecided(options: Namespace) -> bool:
+def is_undecided(options: Namespace) -> bool:
     """Return whether an operator on a terminal has yet to decide whether settings follow."""
     return options.follow is None and not (options.yes or options.json) and sys.stdin.isatty()
 

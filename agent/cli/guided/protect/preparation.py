@@ -59,7 +59,8 @@ class Preparation:
         self._handled = handled
         self._record = pending_preparation_path(cluster.options.state_dir, self._name)
         self._units = [unit.name for unit in application.units if unit.guarded]
-        if not application.units and cluster.options.follow and self._record.exists():
+        may_copy = cluster.options.follow or following.is_undecided(cluster.options)
+        if not application.units and may_copy and self._record.exists():
             self._units = self._record.read_text().split()
         self._is_restarted = bool(application.directories)
         self.notes = list[str]()  # These precede the question.
