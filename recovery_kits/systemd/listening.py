@@ -57,15 +57,25 @@ async def inspect_coverage(run: Run, names: Sequence[str], address: str) -> Cove
 def is_translated(rules: str, coverage: Coverage) -> bool:
     """Return whether a NAT rule of nftables or iptables concerns the address or leads to a listener."""
     listeners = [listener for unit in coverage.units for listener in unit.listeners]
-    addresses = {coverage.address, *(listener.address for listener in listeners)}
-    addresses -= {listener.address for listener in listeners if listener.is_wildcard}
-    ports = {str(listener.port) for listener in listeners}
-    mention = re.compile(rf"(?<![\w.])({'|'.join(map(re.escape, addresses))})(?![\w.])")
     return any(
-        mention.search(rule) or not ports.isdisjoint(_REDIRECTED_PORT.findall(rule))
+        _find_ports(rule, coverage.address) or any(_leads_to(rule, listener) for listener in listeners)
         for rule in rules.split("\n")
         if _NAT_RULE.search(rule)
     )
+
+
+def _leads_to(rule: str, listener: Listener) -> bool:
+    """Return whether the target of a NAT rule may be the listener."""
+    port = str(listener.port)
+    if port in _REDIRECTED_PORT.findall(rule):
+        return True
+    target = _NAT_RULE.split(rule)[-1]
+    return not listener.is_wildcard and not {port, ""}.isdisjoint(_find_ports(target, listener.address))
+
+
+def _find_ports(text: str, address: str) -> list[str]:
+    """Return the port behind each mention of an address, or "" if there is no single port."""
+    return re.findall(rf"(?<![\w.]){re.escape(address)}(?![\w.])(?:\]?:(\d+)(?![\d-]))?", text)
 
 
 async def _read_rules(run: Run, address: str) -> str:
