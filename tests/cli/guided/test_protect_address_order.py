@@ -36,6 +36,7 @@ class Sockets:
         self.site = site
         self.ways = {UNIT: "start"}
         self.restarts = []
+        self.is_forwarded = False
         self.inspections = 0
         self.inspections_with_address = 0
         site.agents.restart = self._restart
@@ -62,7 +63,8 @@ class Sockets:
     async def _inspect(self, _run, names, address):
         self.inspections += 1
         self.inspections_with_address += "app-ip" in self.site.resources
-        return Coverage(address=address, units=[self._describe(name) for name in names])
+        units = [self._describe(name) for name in names]
+        return Coverage(address=address, units=units, is_served_otherwise=self.is_forwarded)
 
     def _describe(self, unit):
         way = self.ways[unit]
@@ -191,6 +193,14 @@ def test_repeated_command_repairs_a_hierarchy_whose_address_is_last(site, socket
     sockets.ways[UNIT] = "start"
     assert confirm(site, monkeypatch, STATELESS)[0] == exits.OK
     assert (sockets.restarts, sockets.order) == (["app-service"], EARLY)
+
+
+def test_repeated_command_does_not_restart_a_unit_behind_a_forwarded_port(site, sockets, monkeypatch):
+    sockets.ways[UNIT] = "fixed"
+    sockets.is_forwarded = True
+    site.succeed(STATELESS + AT_VIP)
+    assert confirm(site, monkeypatch, STATELESS)[0] == exits.OK
+    assert sockets.restarts == []
 
 
 def test_console_applies_the_restart_that_its_dry_run_has_shown(site, sockets, monkeypatch, tmp_path):

@@ -124,6 +124,8 @@ class AddressOrder:
             summary = Sentence(message("step-address-first", units=_names(unordered)))
             steps.append(Step(summary, partial(self._order, unordered), mark="~"))
         is_confirmed = self._is_attended() or (not self._cluster.options.yes and self._is_missed(found))
+        if found.is_served_otherwise and not (is_new or unordered):
+            is_confirmed = False  # A unit behind a forwarded port would be restarted by every repetition.
         if unbound := self._select_restarts(found, is_confirmed=is_confirmed):
             self.may_restart = True
             summary = Sentence(message("step-address-restart", units=_names(unbound)))
