@@ -92,18 +92,20 @@ def test_endless_yes_moves_the_service_only_on_a_terminal(site, monkeypatch, opt
 
 
 @pytest.mark.parametrize(
-    ("after", "out_ms", "ending"),
+    ("after", "out_ms", "measured", "ending"),
     [
-        ("db-02", 12_000, "twice, for about 12 s each time."),
-        (None, 12_000, "twice."),
-        ("db-02", ENDLESS_MS, "twice."),
-        ("db-02", None, "twice."),
+        ("db-02", 12_000, 1, "twice, for about 12 s each time."),
+        ("db-02", 40, 0, "twice, each time for a stop and a start."),
+        (None, 12_000, 1, "twice, each time for a stop and a start."),
+        ("db-02", ENDLESS_MS, 1, "twice, each time for a stop and a start."),
+        ("db-02", None, 1, "twice, each time for a stop and a start."),
     ],
 )
 def test_offer_states_the_downtime_if_it_can_be_predicted(
-    cluster, monkeypatch, capsys, after, out_ms, ending
+    cluster, monkeypatch, capsys, after, out_ms, measured, ending
 ):
-    planned = SimpleNamespace(hierarchy="groupware", after=after, out_ms=out_ms)
+    steps = [SimpleNamespace(measured=None), SimpleNamespace(measured=measured)]
+    planned = SimpleNamespace(hierarchy="groupware", after=after, out_ms=out_ms, steps=steps)
     error = ApiError("the agent is busy") if out_ms is None else None
     cluster.client.plan = Mock(return_value=SimpleNamespace(hierarchies=[planned]), side_effect=error)
     use_terminal(monkeypatch, "\n")

@@ -77,20 +77,24 @@ def offer_test(options: Namespace, estimate_ms: Callable[[], int] = int) -> bool
     if options.yes or not _is_interactive(options):
         return False
     out_ms = estimate_ms()
-    length = f", for about {format_seconds(out_ms / 1_000)} each time" if out_ms else ""
-    question = f"Test it now with a switchover and back? That interrupts the service twice{length}."
+    length = "each time for a stop and a start"
+    if out_ms:
+        length = f"for about {format_seconds(out_ms / 1_000)} each time"
+    question = f"Test it now with a switchover and back? That interrupts the service twice, {length}."
     return confirm(options, question)
 
 
 def estimate_switchover_ms(cluster: Cluster, name: str) -> int:
-    """Return the downtime that `kage plan` predicts for a switchover, or 0 if it predicts none."""
+    """Return the downtime that `kage plan` predicts for a switchover, or 0 unless every step is measured."""
     try:
         standby = best_standby(cluster.client.status(), name)
         plan = cluster.client.plan(PlanWanted(event="in-service", name=name, node=standby))
     except ApiError:  # The service is protected, so a missing estimate must not fail the command.
         return 0
     finite = (item for item in plan.hierarchies if item.after is not None and item.out_ms != ENDLESS_MS)
-    return next((item.out_ms for item in finite if item.hierarchy == name), 0)
+    # The guess for a unit that the cluster has only adopted is a few milliseconds, however slowly it starts.
+    measured = (item for item in finite if all(step.measured != 0 for step in item.steps))
+    return next((item.out_ms for item in measured if item.hierarchy == name), 0)
 
 
 def _is_interactive(options: Namespace) -> bool:
