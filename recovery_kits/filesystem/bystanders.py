@@ -17,20 +17,32 @@ from recovery_kits.filesystem.mounts import Mount, read_mounts
 from recovery_kits.sdk.bystanders import Bystander
 
 
-def find_bystanders(mounts: Sequence[Mount], application_pids: Collection[int]) -> list[Bystander]:
-    """Return the users of `mounts` that will outlive the applications. Call this in a worker thread."""
+def find_bystanders(
+    mounts: Sequence[Mount], application_pids: Collection[int], units: Collection[str] = ()
+) -> list[Bystander]:
+    """Return the users of `mounts` that will outlive the applications. Call this in a worker thread.
+
+    The processes of `units` belong to the applications, even if they have started since the last check.
+    """
     # The agent's descendants include the probes that write to the filesystem.
     own = with_relatives({*application_pids, os.getpid()})
     others = [pid for pid in procfs.list_pids() if pid != 1 and pid not in own]
     found = set[Bystander]()
     for mount in mounts:
-        users = [pid for pid in others if has_open_files(pid, mount)]
+        users = [pid for pid in others if has_open_files(pid, mount) and not _is_member(pid, units)]
         # The kit signals all users of a busy mount, and none if the first unmount succeeds.
         if any(_blocks_unmount(pid, mount) for pid in users):
             for pid in users:
                 with suppress(OSError, ValueError):  # The process has exited.
                     found.add(identify(pid))
     return sorted(found)
+
+
+def _is_member(pid: int, units: Collection[str]) -> bool:
+    try:
+        return procfs.is_in_units(pid, units)
+    except OSError:
+        return True  # The process has exited.
 
 
 def _blocks_unmount(pid: int, mount: Mount) -> bool:

@@ -51,6 +51,7 @@ from recovery_kits.linux.obstacles import SEARCH_THREADS, FindsObstacles, StopSc
 from recovery_kits.linux.write_stall import max_stall_ms, report_stall
 from recovery_kits.sdk.bystanders import Bystander
 from recovery_kits.sdk.output import read_output
+from recovery_kits.sdk.traces import LeavesTraces
 
 PROBE_FILE = ".kagemusha-check"
 # A shell script that tests writing to the probe file. It unlinks the file and creates it exclusively, so that
@@ -248,7 +249,10 @@ class FilesystemKit(
         """Return the processes outside the applications that keep the filesystem or a nested mount busy."""
         mounts = (await self._require_state("validate")).inside
         pids = {pid for kit in scope.members for pid in kit.processes()}
-        return await SEARCH_THREADS.run(lambda: find_bystanders(mounts, pids)) if mounts else []
+        units = {
+            unit for kit in scope.members if isinstance(kit, LeavesTraces) for unit in kit.traces().units
+        }
+        return await SEARCH_THREADS.run(lambda: find_bystanders(mounts, pids, units)) if mounts else []
 
     async def relies_on(self) -> list[Same]:
         """Return the users and groups that own the mount point and its direct entries.

@@ -251,7 +251,7 @@ async def test_newly_named_path_must_exist_or_arrive_with_the_set(node, required
     node.proof = Proof(prerequisites={path: path for path in node.paths(required)})
     await node.poll()
     assert node.files() == (NEW if is_installed else OLD)
-    assert ("which this node lacks" in node.reason) != is_installed
+    assert ("which the standby lacks" in node.reason) != is_installed
 
 
 @pytest.mark.parametrize(

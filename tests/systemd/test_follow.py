@@ -144,7 +144,7 @@ def check_nothing_follows_while_the_standby_would_lack_something(owner, standby)
     shell(owner, "echo second >/etc/login/password; systemctl restart nginx")
     await_finding(owner, "also needs the changed /etc/login/password")
     assert ready(owner, "--copy /etc/login/password --yes")[0] == 0
-    await_finding(owner, "they name /var/log/shop, which this node lacks")
+    await_finding(owner, "they name /var/log/shop, which the standby lacks")
     assert "v2" in standby.run("cat", SITE)
     assert "settings-held" in shell(owner, "kage events --json")
     shell(standby, "systemctl stop kagemusha; mkdir /var/log/shop")

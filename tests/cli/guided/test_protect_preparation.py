@@ -212,7 +212,7 @@ def test_setting_that_is_named_like_the_unit_is_copied_only_once_it_is_seen_in_u
     ("text", "reason"),
     [
         (f"listen {OWNERS_ADDRESS}", f"names {OWNERS_ADDRESS}, which only the owner has. To fix that, use"),
-        ("root {etc}/pages", "they name pages, which this node lacks"),
+        ("root {etc}/pages", "they name pages, which the standby lacks"),
     ],
 )
 def test_file_that_follow_would_hold_is_reported_and_not_copied(pair, text, reason):
@@ -376,3 +376,12 @@ def test_directory_of_a_deployed_archive_is_proposed_unless_it_is_replicated(pai
     (note,) = advice.CodeProposals(cluster, "shop", ["/var/lib/mysql"]).describe(served)
     assert f"add --data {webapps}." in note
     assert advice.CodeProposals(cluster, "shop", [str(webapps)]).describe(served) == []
+
+
+def test_hierarchy_that_follows_asks_nothing_if_no_setting_differs(pair, monkeypatch, capsys):
+    monkeypatch.setattr("sys.stdin.isatty", lambda: True)
+    monkeypatch.setattr(following, "read_line", lambda: "")
+    pair.table = {"follow": True}
+    pair.write("web/main.conf", "same", "same")
+    pair.plan()
+    assert capsys.readouterr().err == ""

@@ -60,7 +60,7 @@ def find_usage(
     usage, notes = classify(files, Scope(moving=list(map(Path, moving)))), list[str]()
     if observer.gap:
         notes.append(Sentence(message("note-unobserved", name=name, why=observer.gap)))
-    elif not files and application.units:
+    elif not files and any(not unit.endswith(".timer") for unit in application.unit_names):
         notes.append(Sentence(message("note-reads-nothing", name=name)))
     if usage.uncovered:
         places = ", ".join(map(str, usage.uncovered))

@@ -53,6 +53,8 @@ def ask_early(cluster: Cluster, name: str, differing: Sequence[str]) -> None:
     follows = (cluster.hierarchy(name) or {}).get("follow")
     if not is_undecided(options) or options.dry_run or follows is False:
         return
+    if follows and not differing:  # The operator has consented before, and there is nothing to add.
+        return
     found = (
         f"The standbys have other settings than {cluster.me}: {list_paths(differing)}.\n" if differing else ""
     )

@@ -466,7 +466,8 @@ class Procedure:
         yield from describe_unmatched(options.accept)
         if not self._exposed:
             yield self._describe_data()
-        if not self._exposed and not options.check:
+        can_hang = any(not unit.endswith(".timer") for unit in application.unit_names)
+        if can_hang and not self._exposed and not options.check:
             cli = "without --check, a service that hangs counts as healthy."
             yield Sentence(message("note-no-check"), "check", cli=cli)
         if not self._has_clients and not options.no_vip:

@@ -353,7 +353,8 @@ def find_binding(
 def _describe_own_line(name: HierarchyId, path: str) -> str:
     return (
         "add the line to the standby's file with the standby's address, and run "
-        f"`kage ready {name} --accept {shell_word(path)}:SETTING`, where SETTING is the line's first word"
+        f"`kage ready {name} --accept {shell_word(path)}:SETTING`, where SETTING is the line's first word; "
+        "if that word is not a plain name, omit :SETTING to accept the whole file"
     )
 
 

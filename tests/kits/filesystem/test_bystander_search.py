@@ -1,0 +1,16 @@
+"""Tests which users of a filesystem count as bystanders of its unmount."""
+
+from recovery_kits.filesystem import bystanders
+from recovery_kits.filesystem.mounts import Mount
+
+
+def test_process_of_a_unit_that_has_restarted_since_its_check_is_no_bystander(monkeypatch):
+    units = {10: "web.service", 11: "backup.service"}
+    monkeypatch.setattr(bystanders, "with_relatives", set)
+    monkeypatch.setattr(bystanders.procfs, "list_pids", lambda: list(units))
+    monkeypatch.setattr(bystanders.procfs, "is_in_units", lambda pid, names: units[pid] in names)
+    monkeypatch.setattr(bystanders, "has_open_files", lambda *_: True)
+    monkeypatch.setattr(bystanders, "_blocks_unmount", lambda *_: True)
+    monkeypatch.setattr(bystanders, "identify", units.get)
+    mount = Mount("8:0", "/", "/srv", read_only=False, type="xfs", source="/dev/sda")
+    assert bystanders.find_bystanders([mount], [9], {"web.service"}) == ["backup.service"]
