@@ -417,20 +417,6 @@ async def test_directory_of_a_kept_file_is_needed_unless_a_start_creates_it(
     assert [(finding.code, finding.path) for finding in found] == [("used-directory", directory)] * is_problem
 
 
-@pytest.mark.parametrize(("top", "expected"), [("var", ["used-directory"]), ("run", [])])
-@on_loop
-async def test_package_provides_a_creatable_directory_unless_a_reboot_empties_it(
-    pair, monkeypatch, top, expected
-):
-    monkeypatch.setattr(used_standby, "_EMPTIED_AT_BOOT", f"{pair.root}/run/")
-    monkeypatch.setattr(Permissions, "may_create", lambda *_: True)
-    pair.owner.write(f"{top}/app/app.pid")
-    pair.standby.write(f"{top}/other")
-    pair.standby.listed = {f"{pair.root}/{top}/app": "app"}
-    pair.held.kept.append(f"{pair.root}/{top}/app/app.pid")
-    assert [finding.code for finding in await pair.check()] == expected
-
-
 @on_loop
 async def test_directory_that_is_younger_than_the_start_stands_for_its_parent(pair, monkeypatch):
     async def print_birth_times(_run, *command):

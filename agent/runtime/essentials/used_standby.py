@@ -48,7 +48,6 @@ from recovery_kits.contract import Finding
 MAX_SUSPECTS = 2_000
 MAX_DIRECTORIES = 200
 MAX_REPORTED = 10
-_EMPTIED_AT_BOOT = "/run/"
 MAX_NAMED_FILES = 5
 
 _log = logging.getLogger(__name__)
@@ -202,9 +201,7 @@ class UsedPathsCheck:
             return missing
 
         missing = await self._disk.run(find_missing) if facts.directories else {}
-        # A package cannot provide a directory that each reboot empties, so its program has to create it.
-        creatable = [path for path in missing if missing[path][1] and not path.startswith(_EMPTIED_AT_BOOT)]
-        packaged = await self._packages.all_owners(creatable)
+        packaged = await self._packages.all_owners([path for path in missing if missing[path][1]])
         return [
             self._describe_directory(subject, path, user)
             for path, (user, may_be_created) in missing.items()
@@ -214,7 +211,7 @@ class UsedPathsCheck:
     def _describe_directory(self, subject: Subject, path: str, user: str) -> Finding:
         option = "" if user == "root" else f"-o {shell_word(user)} "
         step = f"run `install -d {option}{shell_word(path)}`"
-        if path.startswith(_EMPTIED_AT_BOOT):
+        if path.startswith("/run/"):
             step = "create it through /etc/tmpfiles.d and `systemd-tmpfiles --create` (a reboot empties /run)"
         remedy = (
             f"on {self._me}, {step}, with the owner and mode that it has on {subject.owner}; "
