@@ -385,6 +385,7 @@ async def test_observation_of_a_deleted_hierarchy_is_not_applied(pair):
         ("made by hand", True),
         ("seen by protect", True),
         ("creatable", False),
+        ("creatable and named by logrotate", False),
         ("creatable but configured", True),
         ("creatable but configured, and renamed", True),
         ("created by systemd", False),
@@ -413,7 +414,8 @@ async def test_directory_of_a_kept_file_is_needed_unless_a_start_creates_it(
         pair.observe("", written="run/app/app.pid")
     else:
         pair.held.kept.append(f"{directory}/app.pid{'.731.tmp' if 'renamed' in situation else ''}")
-    found = await pair.check(compared={f"{pair.root}/etc/app.conf"})
+    pair.standby.write("etc/logrotate.d/app", f"kill {directory}/app.pid" if "logrotate" in situation else "")
+    found = await pair.check(compared={f"{pair.root}/etc/app.conf", f"{pair.root}/etc/logrotate.d/app"})
     assert [(finding.code, finding.path) for finding in found] == [("used-directory", directory)] * is_problem
 
 

@@ -48,6 +48,8 @@ from recovery_kits.contract import Finding
 MAX_SUSPECTS = 2_000
 MAX_DIRECTORIES = 200
 MAX_REPORTED = 10
+# These files name a PID file to signal its process, and do not configure where the program keeps it.
+_CONTROLS = re.compile(r"/etc/(cron|init|logrotate)\.d/")
 MAX_NAMED_FILES = 5
 
 _log = logging.getLogger(__name__)
@@ -189,7 +191,7 @@ class UsedPathsCheck:
         def find_missing() -> dict[str, tuple[str, bool]]:
             """Return each missing directory with the unit's user, and whether the unit might create it."""
             permissions = Permissions()
-            settings = map(Path, sorted(subject.compared))
+            settings = [Path(file) for file in sorted(subject.compared) if not _CONTROLS.search(file)]
             named = {str(resolve(path)) for path in find_named_paths(settings)}
             missing = dict[str, tuple[str, bool]]()
             for path, needed in facts.directories.items():
