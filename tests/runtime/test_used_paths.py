@@ -386,6 +386,7 @@ async def test_observation_of_a_deleted_hierarchy_is_not_applied(pair):
         ("seen by protect", True),
         ("creatable", False),
         ("creatable and named by logrotate", False),
+        ("creatable and named by its packaged unit", False),
         ("creatable but configured", True),
         ("creatable but configured, and renamed", True),
         ("created by systemd", False),
@@ -415,7 +416,10 @@ async def test_directory_of_a_kept_file_is_needed_unless_a_start_creates_it(
     else:
         pair.held.kept.append(f"{directory}/app.pid{'.731.tmp' if 'renamed' in situation else ''}")
     pair.standby.write("etc/logrotate.d/app", f"kill {directory}/app.pid" if "logrotate" in situation else "")
-    found = await pair.check(compared={f"{pair.root}/etc/app.conf", f"{pair.root}/etc/logrotate.d/app"})
+    unit = "usr/lib/systemd/system/app.service"
+    pair.standby.write(unit, f"PIDFile={directory}/app.pid" if "packaged unit" in situation else "")
+    compared = {f"{pair.root}/{name}" for name in ("etc/app.conf", "etc/logrotate.d/app", unit)}
+    found = await pair.check(compared=compared)
     assert [(finding.code, finding.path) for finding in found] == [("used-directory", directory)] * is_problem
 
 

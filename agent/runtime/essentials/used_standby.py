@@ -48,9 +48,9 @@ from recovery_kits.contract import Finding
 MAX_SUSPECTS = 2_000
 MAX_DIRECTORIES = 200
 MAX_REPORTED = 10
-# These files name a PID file to signal its process, and do not configure where the program keeps it.
-_CONTROLS = re.compile(r"/etc/(cron|init|logrotate)\.d/")
 MAX_NAMED_FILES = 5
+# These files name a PID file to find its process, and do not configure where the program keeps it.
+_CONTROLS = re.compile(r"/etc/(cron|init|logrotate)\.d/|/lib/systemd/system/")
 
 _log = logging.getLogger(__name__)
 
