@@ -169,9 +169,15 @@ def test_private_key_is_a_credential_but_other_text_is_not(tmp_path: Path) -> No
     [({}, "app was not seen to read any file"), ({Path("/var/lib/a/b"): True}, "files in /var/lib/a, which")],
 )
 def test_protect_reports_what_the_observation_does_not_cover(files: dict[Path, bool], expected: str) -> None:
-    application, observer = Mock(uses=[], compare=[], units=["app"]), Mock(gap="", files=lambda: files)
+    application = Mock(uses=[], compare=[], unit_names=["app.service"])
+    observer = Mock(gap="", files=lambda: files)
     entries, (note,) = compared.find_usage("app", application, observer, [])
     assert (entries, expected in note) == ([], True)
+
+
+def test_timer_is_not_expected_to_read_a_file() -> None:
+    application = Mock(uses=[], compare=[], unit_names=["cleanup.timer"])
+    assert compared.find_usage("app", application, Mock(gap="", files=dict), []) == ([], [])
 
 
 def test_host_without_fanotify_is_reported_and_causes_no_error(monkeypatch: pytest.MonkeyPatch) -> None:
