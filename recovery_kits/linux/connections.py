@@ -103,7 +103,7 @@ class AcceptCounter:
         self._file: int | None = None
 
     def read(self) -> int:
-        """Return the count, without blocking. Raise OSError on failure."""
+        """Return the count minus the discounted connections, without blocking. Raise OSError on failure."""
         if self._file is None:
             self._file = os.open("/proc/thread-self/net/snmp", os.O_RDONLY)
         table = os.pread(self._file, 16_384, 0)
