@@ -26,7 +26,8 @@ from agent.doctor.networks import required_flows
 from recovery_kits.linux.ruleset import VIRTUAL_DEVICE, Packet, Trace, trace
 
 _AGENT_TRAFFIC = [row for row in NODE_TRAFFIC if row.is_agent]
-_ZONE_CHAIN = re.compile(r"(?:filter_)?IN_(?!policy_)(.+?)(?:_(?:pre|log|deny|allow|post))?")
+# Since firewalld 2.5, a packet reaches the chain of its zone through one with the suffix _to_HOST.
+_ZONE_CHAIN = re.compile(r"(?:filter_)?IN_(?!policy_)(.+?)(?:_(?:pre|log|deny|allow|post|to_HOST))?")
 _DENYING_CHAIN = re.compile(r".*(_pre|_deny|-user-input|-user-output)")  # It precedes an added port's rule.
 # The rules that the command `ufw` adds precede these chains, and the policy.
 _UFW_CHAIN = re.compile(r"(ufw6?-(user|after|reject|skip-to-policy)-\w+)?")
