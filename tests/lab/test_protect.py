@@ -74,7 +74,7 @@ TUTORIAL = (PROJECT / "docs/tutorials/application.md").read_text()
 FOR_MARIADB = {
     r"runuser -u postgres .*": "mariadb -e 'CREATE DATABASE groupware; "
     "GRANT ALL ON groupware.* TO groupware@localhost IDENTIFIED VIA unix_socket'",
-    ORIGINAL: "/var/lib/mysql",
+    r"/var/lib/postgresql/\*/main": "/var/lib/mysql",
     "psql -XAtqc": "mariadb groupware -Ne",
     r"postgresql(?=\.service| cleanup)": "mariadb",
 }
@@ -181,7 +181,8 @@ def list_files(guest: Guest) -> set[str]:
 def test_tutorial_keeps_every_upload_from_protect_to_purge(shop: PostgresqlExample) -> None:
     # The guests reach no repository. Their image has the packages, and the file of the one to reinstall.
     page = re.sub(r"apt-get install --yes mdadm.*", "systemctl start postgresql.service", TUTORIAL)
-    lab, page = shop.lab, page.replace("--reinstall postgresql-15", "--reinstall /root/upgrade/*.deb")
+    page = re.sub(r"(?m)(?<=^apt-get install --yes --reinstall ).*", "/root/upgrade/*.deb", page)
+    lab = shop.lab
     for pattern, replacement in FOR_MARIADB.items() if isinstance(lab, MariadbInstances) else ():
         page = re.sub(pattern, replacement, page)
     accounts, application, first, protect, second, upgrade, third, unprotect, purge = steps(page)
