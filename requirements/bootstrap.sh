@@ -2,12 +2,17 @@
 # Prepare a fresh host for Makefile targets: `requirements/bootstrap.sh [TARGET...]`.
 # Without arguments, prepare it for all targets.
 #
-# This script finds Python >= 3.11, or installs it if run as root, and then runs prepare.py. needs.toml lists the
-# dependencies of each target.
+# This script finds Python >= 3.11 and the tools that `make packages` needs. It installs those that are missing if run
+# as root, and otherwise reports them all at once. It then runs prepare.py, which installs the dependencies that
+# needs.toml lists for each target.
 set -eu
 cd "$(dirname "$0")/.."
 
-for try in first second; do
+has() {
+    command -v "$1" >/dev/null
+}
+
+find_python() {
     # Use a Python that is newer than the supported ones only if there is no other, because it may lack wheels.
     for newest in 14 99; do
         # Prefer the system's Python if it can create virtual environments. It is an optimised build, and other
@@ -15,21 +20,63 @@ for try in first second; do
         for python in /usr/bin/python3 python3 python3.14 python3.13 python3.12 python3.11; do
             if "$python" -c "import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, $newest))" 2>/dev/null &&
                 { [ "$python" != /usr/bin/python3 ] || "$python" -c 'import ensurepip' 2>/dev/null; }; then
-                exec "$python" -B requirements/prepare.py "$@"
+                echo "$python"
+                return
             fi
         done
     done
-    if command -v dnf >/dev/null; then
-        install="dnf install -y python3.11"
-    elif command -v python3 >/dev/null; then
-        install="apt-get install -y --no-install-recommends python3.11"
+}
+
+# Print the package of the Python to install. RHEL 9 has retired Python 3.11, and offers 3.12 since 9.4 and 3.14
+# since 9.8.
+choose_python_package() {
+    if has dnf; then
+        case $([ ! -r /etc/os-release ] || . /etc/os-release; echo "${PLATFORM_ID-} ${VERSION_ID-}") in
+        "platform:el9 9."[0-3]) echo python3.11 ;;
+        "platform:el9 9."[4-7] | "platform:el10 "*) echo python3.12 ;;
+        "platform:el9 "*) echo python3.14 ;;
+        *) echo python3.11 ;;
+        esac
+    elif has python3; then
+        echo python3.11-venv
     else
-        install="apt-get install -y --no-install-recommends python3"
+        echo python3-venv
     fi
-    [ $try = first ] && [ "$(id -u)" = 0 ] && command -v "${install%% *}" >/dev/null || break
-    echo "setup: installing ${install##* }"
-    { { [ "${install%% *}" = dnf ] || apt-get update -qq; } && $install; } >/dev/null || break
-done
-echo "setup: Python 3.11 or newer is needed, and python3 is $(python3 -V 2>/dev/null || echo missing);" \
-    "install it, for example with: sudo $install" >&2
+}
+
+# Print the packages that the targets "$@" need and that this host lacks, each after a space.
+list_missing() {
+    [ -n "$python" ] || printf ' %s' "$(choose_python_package)"
+    case " $* " in *" packages "*) ;; *) return ;; esac
+    if [ -n "$python" ] && ! "$python" -c 'import ensurepip' 2>/dev/null; then
+        printf ' %s' "$("$python" -c 'import sys; print("python%d.%d-venv" % sys.version_info[:2])')"
+    fi
+    # The build takes its timestamp from the last commit, unless it is given one.
+    has git || [ ! -e .git ] || [ -n "${SOURCE_DATE_EPOCH-}" ] || printf ' git'
+    has make || printf ' make'
+    has dpkg-deb || has rpmbuild || ! has dnf || printf ' rpm-build'
+}
+
+install_missing() {
+    echo "setup: installing$missing"
+    { has dnf || apt-get update -qq; } && DEBIAN_FRONTEND=noninteractive $install $missing >/dev/null
+}
+
+if has dnf; then
+    install="dnf install -y"
+    advice="sudo $install"
+else
+    install="apt-get install -y --no-install-recommends"
+    advice="sudo apt-get update && sudo $install" # A new instance has no package index.
+fi
+python=$(find_python)
+missing=$(list_missing "$@")
+if [ -n "$missing" ] && [ "$(id -u)" = 0 ] && has "${install%% *}" && install_missing; then
+    python=$(find_python)
+    missing=$(list_missing "$@")
+fi
+[ -n "$missing" ] || exec "$python" -B requirements/prepare.py "$@"
+[ -n "$python" ] ||
+    echo "setup: Python 3.11 or newer is needed, and python3 is $(python3 -V 2>/dev/null || echo missing)" >&2
+echo "setup: packages are missing; install them with: $advice$missing" >&2
 exit 1

@@ -213,7 +213,8 @@ def install_debian(packages: Sequence[str]) -> None:
             f"apt-get not found. Install the equivalents of these Debian packages and retry: {names}"
         )
     if os.geteuid() != 0:
-        raise SetupError(f"Debian packages are missing; install them with: sudo apt-get install -y {names}")
+        command = f"sudo apt-get update && sudo apt-get install -y {names}"  # A new host has no index.
+        raise SetupError(f"Debian packages are missing; install them with: {command}")
     log(f"installing Debian packages: {names}")
     install = ("apt-get", "install", "-y", "-qq", "--no-install-recommends", *packages)
     environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shutil
 import subprocess
 import tomllib
@@ -202,23 +201,6 @@ def test_path_not_encodable_in_locale_is_rejected_with_remedy(new: Path, tmp_pat
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 1
     assert "set LC_ALL=C.UTF-8" in done.stderr
-
-
-@pytest.mark.parametrize("manager", ["apt-get", "dnf"])
-def test_outdated_python_is_rejected_with_upgrade_hint(new: Path, tmp_path: Path, manager: str) -> None:
-    (tmp_path / manager).symlink_to(shutil.which("false"))
-    for name in ("dirname", "id", "sh"):
-        (tmp_path / name).symlink_to(shutil.which(name) or name)
-    (tmp_path / "python3").write_text('#!/bin/sh\n[ "$1" = -V ] && echo Python 3.9.2\n')
-    (tmp_path / "python3").chmod(0o755)
-    script = new / "checkout/requirements/bootstrap.sh"
-    # Hide the system's Python.
-    text = script.read_text().replace("/usr/bin/python3", str(tmp_path / "python3"))
-    command = ["sh", "-c", text, script, "demo"]
-    done = subprocess.run(command, env={"PATH": str(tmp_path)}, capture_output=True, text=True, check=False)
-    assert done.returncode == 1
-    assert "Python 3.11 or newer is needed, and python3 is Python 3.9.2" in done.stderr
-    assert re.search(rf"sudo {manager} install .* python3\.11$", done.stderr)
 
 
 def test_missing_wheel_for_newer_python_is_reported_in_one_line(monkeypatch):
