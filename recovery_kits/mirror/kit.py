@@ -6,6 +6,7 @@ Invariants:
 - A new source writes nothing until a majority has agreed that its replica is the only one in sync. Another
   replica rejoins the in-sync set only when its resync is complete. In sync mode, every acknowledged write is
   therefore on the disk of every node in the in-sync set.
+- An array that no agent has made writable is not in service, even if it runs.
 - A replica is promoted to source only if its own md superblock shows that it is complete, and nothing shows
   that its disk has gone back in time.
 - On a node where the mirror is out of service, no array runs, and only the disk server writes to the disk.
@@ -192,14 +193,14 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
         """Promote this node to source by starting the array with the local replica only.
 
         A planned start then attaches the targets that were in sync, and `attend` attaches all others. An
-        array that is already running read-write is left unchanged.
+        array that an agent has already made writable is left unchanged.
         """
         with self._as_kit_error("restore"):
             async with self._target.disk_lock:  # A job that holds the lock may be running a temporary array.
                 if self._mapping.is_staged:  # A staging array has the mirror's UUID, but contains only zeros.
                     await self._mapping.apply(None)
                 state = await self._array.state()
-                if state is not None and state.is_started and not state.is_read_only:
+                if state is not None and state.is_started and not (state.is_read_only or state.is_foreign):
                     return
                 with self._loading_relay():
                     await self._load_modules()
@@ -253,6 +254,9 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
         if state is None or not state.is_started or self._mapping.is_staged:
             self._inspect_disk_once()
             return Check.failed(f"{self._spec.device} is not running")
+        if state.is_foreign:
+            self._inspect_disk_once()
+            return Check.failed(f"{self._spec.device} was started by another program, as /dev/{state.name}")
         if state.is_read_only:
             return Check.failed(f"{self._spec.device} is read-only")
         if failure := self._local_disk_failure(state):
@@ -308,6 +312,7 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
     async def _create_source(self) -> Source:
         # The previous kit instance may have created a mapping for the disk.
         self._array.disk = self._spec.leg
+        await self._array.mark_as_adopted()  # An early release's only mark may be a leg, which can leave.
         await self._wrappers.resume_abandoned()
         await self._settings.load(self.tools.log)
         await self._replica.load()
@@ -433,7 +438,8 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
     async def _promote(self) -> None:
         """Assemble the array, and allow writes once a majority agrees that only this replica is in sync.
 
-        The array is read-only until then, so a failure before the agreement leaves the disk unchanged.
+        The array is read-only until then, so a failure before the agreement leaves the disk unchanged. An
+        array that another program has made writable is stopped first, or taken over if it is in use.
 
         Fail if the local replica is not in the in-sync set. That can be the case even on the owner, if its
         disk failed and it continued on the other legs. A stale replica must never become the only in-sync
@@ -443,6 +449,9 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
             reason = f"{self._spec.disk} is stale: it lacks writes that {', '.join(in_sync)} may have"
             raise self.error("restore", f"{reason}; another node must take over with its replica")
         state = await self._array.state()
+        if state is not None and state.is_foreign and not users(state.name):
+            await self._array.stop()
+            state = None
         found = await self._classify_disk()
         await self._replica.wait_for_reports()
         if rollback := self._replica.describe_rollback():
@@ -468,6 +477,9 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
             await self._unsent.load((await self._local_leg()).superblock.device_uuid)
             await self._unsent.require_full_resync(*self._spec.peers)
         await self._array.make_writable()
+        if state is not None and state.is_foreign:
+            await self._array.refuse_discards()
+            await self._array.mark_as_adopted()
 
     @property
     def _resyncs_all_in_full(self) -> bool:

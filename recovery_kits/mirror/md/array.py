@@ -219,6 +219,12 @@ class Array:
             await self._mdadm("--readwrite", f"/dev/{state.name}")
         await self._set_member_state(kernel_name(self.disk), "-writemostly")
 
+    async def mark_as_adopted(self) -> None:
+        """Give the running array a lasting mark of the agent (see sysfs.py), which changes no behaviour."""
+        speed, _, origin = (await self._attribute("sync_speed_max")).partition(" ")
+        if origin == "(system)":
+            await self._write("sync_speed_max", speed)
+
     async def refuse_discards(self) -> None:
         """Disable discard (TRIM) requests on the array.
 

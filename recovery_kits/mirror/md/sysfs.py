@@ -95,6 +95,7 @@ class ArrayState:
     chunk_bytes: int = 0  # the bitmap's chunk size; 0 if the array has no bitmap
     bitmap_at_bytes: int = 0  # the bitmap's offset on each leg; 0 if the array has no bitmap
     clear_delay_s: float = 0  # md's delay before it clears a bit
+    has_agent_marks: bool = True  # False if nothing shows that an agent has made the array writable
 
     @property
     def is_fine(self) -> bool:
@@ -115,6 +116,11 @@ class ArrayState:
     def is_read_only(self) -> bool:
         """Return whether the array is read-only. md then writes nothing to the legs, not even superblocks."""
         return self.state in {"readonly", "read-auto"}
+
+    @property
+    def is_foreign(self) -> bool:
+        """Return whether another program has started the array so that it accepts writes."""
+        return self.is_started and self.state != "readonly" and not self.has_agent_marks
 
     @property
     def is_resyncing(self) -> bool:
@@ -150,6 +156,7 @@ def _state(block: Path) -> ArrayState:
     action = _read_attribute(md / "sync_action", IDLE)
     location = _read_attribute(md / "bitmap/location", "none")
     has_bitmap = location != "none"
+    members = _members(md)
     return ArrayState(
         name=block.name,
         uuid=UUID(_read_attribute(md / "uuid")),
@@ -165,10 +172,23 @@ def _state(block: Path) -> ArrayState:
         last_sync_action=_read_attribute(md / "last_sync_action", "none"),
         size_bytes=int(_read_attribute(block / "size")) * SECTOR,
         in_flight=_in_flight(block),
-        members=_members(md),
+        members=members,
         chunk_bytes=int(_read_attribute(md / "bitmap/chunksize", "0")) if has_bitmap else 0,
         bitmap_at_bytes=SUPERBLOCK_AT + int(location) * SECTOR if location.startswith("+") else 0,
         clear_delay_s=float(_read_attribute(md / "bitmap/time_base", "0")),
+        has_agent_marks=_has_agent_marks(block, members),
+    )
+
+
+def _has_agent_marks(block: Path, members: tuple[MemberState, ...]) -> bool:
+    """Return whether the array has a remote leg, or a setting that an agent gives it after the agreement.
+
+    These marks vanish with the array, survive a restart of the agent, and are left by earlier releases too.
+    """
+    return (
+        any(member.name.startswith("nbd") for member in members)
+        or _read_attribute(block / "queue/stable_writes", "1") == "1"
+        or _read_attribute(block / "md/sync_speed_max", "").endswith("(local)")
     )
 
 

@@ -92,7 +92,16 @@ class World:
 
     async def make_writable(self) -> None:
         self.record("writable")
-        self.running = RUNNING
+        if self.running is None or not self.running.is_foreign:
+            self.running = RUNNING
+
+    async def refuse_discards(self) -> None:
+        self.record("discards refused")
+
+    async def mark_as_adopted(self) -> None:
+        if self.running is not None and self.running.is_foreign:
+            self.record("marked")
+            self.running = RUNNING
 
     async def stop(self) -> None:
         await self.stop_unblocked.wait()

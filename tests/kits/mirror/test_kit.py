@@ -45,6 +45,47 @@ async def test_restore_leaves_running_array_unchanged(world: World) -> None:
     assert world.actions == []
 
 
+FOREIGN = replace(RUNNING, has_agent_marks=False)
+
+
+@on_loop
+async def test_array_of_another_program_is_not_in_service(world: World) -> None:
+    world.running = FOREIGN
+    check = await world.kit.quick_check()
+    assert check.health is Health.FAILED
+    assert "was started by another program, as /dev/md127" in str(check)
+
+
+@on_loop
+async def test_restore_starts_unused_array_of_another_program_again(world: World) -> None:
+    world.running = FOREIGN
+    await world.kit.restore()
+    assert world.actions == [*PROMOTION_STEPS[:2], "stopped", *PROMOTION_STEPS[2:]]
+
+
+@on_loop
+async def test_used_array_of_another_program_is_in_service_only_after_the_agreement(world: World) -> None:
+    world.running = FOREIGN
+    world.users = ["mounted on /srv"]
+    world.failures = {"agreed on db-01": NotAgreed("no majority")}
+    with pytest.raises(KitError, match="cannot get a majority"):
+        await world.kit.restore()
+    assert (await world.kit.quick_check()).health is Health.FAILED
+    world.failures = {}
+    await world.kit.restore()
+    assert world.actions[-4:] == ["agreed on db-01", "writable", "discards refused", "marked"]
+    assert "stopped" not in world.actions
+    assert (await world.kit.quick_check()).health is Health.OK
+
+
+@on_loop
+async def test_stale_replica_that_another_program_has_started_is_not_promoted(world: World) -> None:
+    world.running = FOREIGN
+    world.in_sync = ("db-02",)
+    with pytest.raises(KitError, match="lacks writes that db-02 may have"):
+        await world.kit.restore()
+
+
 @pytest.mark.parametrize("last", range(1, len(PROMOTION_STEPS)))
 @on_loop
 async def test_restore_completes_promotion_that_failed_at_any_step(world: World, last: int) -> None:

@@ -63,6 +63,27 @@ def array_in(sys_block: Path, run: ScriptedRunner) -> Array:
     )
 
 
+@pytest.mark.parametrize(
+    ("state", "stable_writes", "speed", "leg", "is_foreign"),
+    [
+        ("clean", "0", "200000 (system)", "vda", True),
+        ("clean", "1", "200000 (system)", "vda", False),
+        ("clean", "0", "1024 (local)", "vda", False),
+        ("clean", "0", "200000 (system)", "nbd0", False),  # Release 0.3.0 left no other mark.
+        ("read-auto", "0", "200000 (system)", "vda", True),  # The first write would succeed.
+        ("readonly", "0", "200000 (system)", "vda", False),
+    ],
+)
+def test_writable_array_is_foreign_unless_it_has_a_mark_of_an_agent(
+    tmp_path: Path, state: str, stable_writes: str, speed: str, leg: str, is_foreign: bool
+) -> None:
+    attributes = {**STARTED, "array_state": state, "sync_speed_max": speed}
+    block = add_array(tmp_path, "md127", ARRAY_UUID, attributes)
+    write(block / "queue", {"stable_writes": stable_writes})
+    add_member(block, leg, "in_sync", "0")
+    assert read_state(block).is_foreign is is_foreign
+
+
 def test_read_state_reports_members_and_resync_progress(tmp_path: Path) -> None:
     block = add_array(tmp_path, "md127", ARRAY_UUID, STARTED)
     add_member(block, "vda", "in_sync", "0")
