@@ -247,6 +247,7 @@ class KitFactory:
             comm_paths=tuple(path.name for path in paths),
             quorum_was_forced=bool(config.cluster.forced),
             cluster_addresses=tuple(str(address) for path in paths for address in path.addresses.values()),
+            mirrors=tuple(tag for tag, setup in config.resources.items() if setup.kit == "mirror"),
         )
 
 

@@ -16,11 +16,13 @@ from agent.system.programs import find_program
 from recovery_kits.contract import CommandFailed, Finding, Tools
 from recovery_kits.linux.disks import INSTANCE_STORE_RISK, is_instance_store
 from recovery_kits.linux.kernel import lacks_option
+from recovery_kits.mirror import boot_assembly
 from recovery_kits.mirror.chunk_check import chunk_findings
 from recovery_kits.mirror.convert.filesystems import Filesystem
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.fine import wrappers
 from recovery_kits.mirror.holders import users
+from recovery_kits.mirror.md.array import array_uuid
 from recovery_kits.mirror.md.sysfs import WRAPPER_PREFIX, device_size_bytes
 from recovery_kits.mirror.server.processes import listening_addresses
 from recovery_kits.mirror.spec import MirrorSpec
@@ -52,7 +54,7 @@ async def findings(
         *await asyncio.to_thread(_instance_store_findings, spec.disk),
         *await asyncio.to_thread(_network_findings, spec, quorum_was_forced=tools.site.quorum_was_forced),
         *_name_findings(spec.name),
-        *await asyncio.to_thread(assembly_findings, configurations),
+        *await asyncio.to_thread(_boot_findings, spec, tools, configurations),
     ]
 
 
@@ -225,10 +227,19 @@ def assembly_findings(configurations: tuple[Path, ...] = _CONFIGURATIONS) -> lis
     wrong = [file for file in existing if not _disables_auto_assembly(file.read_text(errors="replace"))]
     problem = "mdadm may assemble the mirror automatically when the host boots"
     return [
-        Finding(
-            problem,
-            f"add the line AUTO -all to {path}, and run update-initramfs -u if it exists",
-            code="auto-assembly",
-        )
+        Finding(problem, _assembly_remedy(path), code="auto-assembly")
         for path in (wrong if existing else configurations[:1])
     ]
+
+
+def _assembly_remedy(path: Path) -> str:
+    text = path.read_text(errors="replace") if path.exists() else ""
+    command = "update-initramfs -u if it exists"
+    if boot_assembly.is_discarded_by_initramfs(text) and not boot_assembly.has_own_arrays():
+        command = boot_assembly.placeholder_command(path)
+    return f"add the line AUTO -all to {path}, and run {command}"
+
+
+def _boot_findings(spec: MirrorSpec, tools: Tools, configurations: tuple[Path, ...]) -> list[Finding]:
+    mirrors = [array_uuid(tools.site.cluster, tag) for tag in tools.site.mirrors] or [spec.uuid]
+    return assembly_findings(configurations) or boot_assembly.boot_notes(configurations, spec.uuid, mirrors)

@@ -213,6 +213,7 @@ class Site:
     quorum_was_forced: bool = False  # whether `kage quorum force` has removed voters, so `nodes` may be few
     # The comm path addresses of the whole cluster, including the nodes that cannot run the resource.
     cluster_addresses: tuple[str, ...] = field(default=(), compare=False)
+    mirrors: tuple[str, ...] = field(default=(), compare=False)  # the tags of all mirrors in the cluster
 
 
 class KitConditions:

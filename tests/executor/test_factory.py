@@ -62,6 +62,16 @@ def test_authority_never_expires_without_quorum(config: Config, tmp_path: Path) 
         assert {kit.tools.authority.ms_left() for kit in box.make(config).values()} == {FOREVER}
 
 
+def test_kit_knows_the_mirrors_of_other_hierarchies_and_is_not_rebuilt_for_them(tmp_path: Path) -> None:
+    before = read_config(write_config(tmp_path, port=7365, more=OTHER))
+    mirror = '[hierarchy.other.resource.data]\nkit = "mirror"\ndisk = "/dev/sdf"\n'
+    after = read_config(write_config(tmp_path, port=7365, more=OTHER + mirror))
+    with closing(KitFactory(ME, after, tmp_path)) as factory:
+        kit = factory.make(after)[Tag("db")]
+        assert kit.tools.site.mirrors == ("data",)
+        assert factory.build(before)[Tag("db")] is kit
+
+
 def test_reload_reuses_kits_of_unchanged_resources(tmp_path: Path) -> None:
     path = write_config(tmp_path, port=7365, more=OTHER)
     with closing(KitFactory(ME, read_config(path), tmp_path)) as box:

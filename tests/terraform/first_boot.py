@@ -46,6 +46,7 @@ class FirstBoot:
         monkeypatch.setattr(self.program, "SSM_KEY", str(key))
         self.calls: list[str] = []
         self.suggests = "mdadm, fence-agents"  # The packages that the agent's package suggests.
+        self.arrays = ""  # The output of `mdadm --detail --scan`.
         self.failing_prefix = ""  # Commands that start with this prefix fail.
         self.program.FOLDER, self.program.ACCEPTED = place, place / "accepted.json"
         self.program.Apt.mdadm, self.program.CHECKS = place / "mdadm.conf", place / "mdadm"
@@ -70,6 +71,8 @@ class FirstBoot:
     def output(self, *command: str) -> str:
         if command[:-1] == self.program.Apt.suggestions:
             return self.suggests
+        if command[0] == "mdadm":
+            return self.arrays
         return "installed" if command[-1].removesuffix(".service") in self.installed else ""
 
     def fetch(self, source: str, region: str, domain: str) -> bytes:

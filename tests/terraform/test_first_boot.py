@@ -15,6 +15,7 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
 from agent.doctor import host
+from recovery_kits.mirror.boot_assembly import PLACEHOLDER
 from tests.terraform.first_boot import PACKAGE, PROGRAM, SSM, FirstBoot
 
 RELEASES = {  # The relevant lines of /etc/os-release, and the expected package suffix or error.
@@ -69,11 +70,23 @@ def test_ssm_agent_is_installed_first_and_second_boot_installs_nothing(
         "systemctl enable amazon-ssm-agent.service\napt-get update\napt-get install mdadm xfsprogs\n"
         + end.format(f"fetch {PACKAGE['source']}\n{installs}\n")
     )
-    assert (tmp_path / "mdadm.conf").read_text() == "AUTO -all\n"
+    assert (tmp_path / "mdadm.conf").read_text() == f"\n{PLACEHOLDER}\nAUTO -all\n"
     assert (tmp_path / "mdadm").read_text() == "AUTOCHECK=false\nAUTOSCAN=true\n"
     machine.installed |= {"kagemusha", "amazon-ssm-agent"}
     assert machine.boot() == end.format("")
-    assert (tmp_path / "mdadm.conf").read_text() == "AUTO -all\n"
+    assert (tmp_path / "mdadm.conf").read_text() == f"\n{PLACEHOLDER}\nAUTO -all\n"
+
+
+def test_running_arrays_of_the_host_are_listed_once(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    machine = FirstBoot(monkeypatch, tmp_path)
+    root = "ARRAY /dev/md/root metadata=1.2 UUID=1a1a1a1a:2b2b2b2b:3c3c3c3c:4d4d4d4d"
+    listed = "UUID=5e5e5e5e:6f6f6f6f:70707070:81818181"
+    machine.arrays = f"{root}\nARRAY /dev/md1 metadata=1.2 {listed}\nINACTIVE-ARRAY /dev/md127 UUID=9:9:9:9"
+    (tmp_path / "mdadm.conf").write_text(f"ARRAY /dev/md/1 {listed}")
+    machine.boot()
+    machine.boot()
+    lines = (tmp_path / "mdadm.conf").read_text().splitlines()
+    assert lines == [f"ARRAY /dev/md/1 {listed}", root, PLACEHOLDER, "AUTO -all"]
 
 
 def test_nbdkit_is_installed_only_for_a_package_that_suggests_it(

@@ -16,6 +16,7 @@ from agent.system.manual import page
 from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
 from recovery_kits.linux.disks import EBS_MODEL, disk_models, is_instance_store, is_unstable_name
+from recovery_kits.mirror.boot_assembly import PLACEHOLDER, has_own_arrays, is_discarded_by_initramfs
 from recovery_kits.mirror.disk import DiskContent, inspect_disk
 from recovery_kits.mirror.md.sysfs import device_size_bytes
 from recovery_kits.mirror.validation import assembly_findings
@@ -79,14 +80,19 @@ def needs_mdadm_change() -> bool:
         )
     configs = [path for path in _MDADM_CONFIGS if path.exists()]
     is_pending = any(_INITRAMFS_PENDING in path.read_text() for path in configs)
-    if findings := assembly_findings():
-        has_arrays = any(Path("/sys/block").glob("md*/md/dev-*"))
-        if has_arrays or any(re.search(r"(?im)^auto\b", path.read_text()) for path in configs):
-            raise HostError(
-                f"{findings[0].problem}, and this host's own arrays may depend on automatic assembly",
-                f"give each of them an ARRAY line, then {findings[0].remedy}",
-            )
-    return bool(findings) or is_pending
+    has_auto_line = any(re.search(r"(?im)^auto\b", path.read_text()) for path in configs)
+    findings = assembly_findings()
+    if findings and (has_auto_line or has_own_arrays()):
+        raise HostError(
+            f"{findings[0].problem}, and this host's own arrays may depend on automatic assembly",
+            f"give each of them an ARRAY line, then {findings[0].remedy}",
+        )
+    return bool(findings) or is_pending or any(_needs_placeholder(path.read_text()) for path in configs)
+
+
+def _needs_placeholder(configuration: str) -> bool:
+    """Return whether an mdadm.conf needs an ARRAY line, and no array depends on the lack of one."""
+    return is_discarded_by_initramfs(configuration) and not has_own_arrays()
 
 
 def configure_mdadm() -> list[Path]:
@@ -94,10 +100,14 @@ def configure_mdadm() -> list[Path]:
     default = _MDADM_CONFIGS[0] if _MDADM_CONFIGS[0].parent.is_dir() else _MDADM_CONFIGS[1]
     paths = [path for path in _MDADM_CONFIGS if path.exists()] or [default]
     for path in paths:
+        text = path.read_text() if path.exists() else ""
+        added = ""
         if assembly_findings((path,)):
-            text = path.read_text() if path.exists() else ""
-            added = f"\n# Only Kagemusha may assemble its mirrors.\nAUTO -all\n{_INITRAMFS_PENDING}"
-            replace_file(path, (text + added).encode(), mode=0o644)
+            added += "# Only Kagemusha may assemble its mirrors.\nAUTO -all\n"
+        if _needs_placeholder(text):
+            added += f"# The initramfs uses this file only if it has an ARRAY line.\n{PLACEHOLDER}\n"
+        if added:
+            replace_file(path, f"{text}\n{added}{_INITRAMFS_PENDING}".encode(), mode=0o644)
     if _MDADM_DEFAULTS.exists():
         text = re.sub(r"(?m)^AUTOCHECK=.*", "AUTOCHECK=false", _MDADM_DEFAULTS.read_text())
         replace_file(_MDADM_DEFAULTS, text.encode(), mode=0o644)

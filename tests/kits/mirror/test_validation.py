@@ -50,6 +50,7 @@ def run(monkeypatch: pytest.MonkeyPatch) -> ScriptedRunner:
     monkeypatch.setattr(validation, "_is_block_device", lambda _path: True)
     monkeypatch.setattr(shutil, "which", lambda program, path: f"/usr/sbin/{program}")
     monkeypatch.setattr(validation, "users", lambda _name: [])
+    monkeypatch.setattr(validation.boot_assembly, "_HOOK", Path("/nonexistent"))
     run = ScriptedRunner()
     run.respond("modprobe")
     return run
@@ -182,6 +183,16 @@ async def test_every_existing_mdadm_conf_is_checked(place: MirrorSpec, run: Scri
     other.write_text("AUTO +imsm +1.x -all\n")
     (told,) = await run_checks(place, run)
     assert told.remedy.startswith(f"add the line AUTO -all to {other}")
+
+
+@on_loop
+async def test_mdadm_conf_that_the_initramfs_ignores_is_only_a_note(
+    place: MirrorSpec, run: ScriptedRunner, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(validation.boot_assembly, "_HOOK", place.runtime)
+    (told,) = await run_checks(place, run)
+    assert told.note
+    assert told.problem.startswith("the initramfs ignores")
 
 
 @on_loop

@@ -39,6 +39,7 @@ SUPPORTED = {  # ID in /etc/os-release -> VERSION_ID prefixes.
 UNSUPPORTED = 78  # The exit code for which the unit does not retry.
 MIRROR = ("mdadm", "xfsprogs")
 MIB, SECTOR = 1 << 20, 512
+NO_ARRAY = "ARRAY <ignore> UUID=00000000:00000000:00000000:00000000"
 CHECKS = Path("/etc/default/mdadm")  # Debian only.
 SECOND = "kagemusha-second"  # The NetworkManager connection of the second interface.
 SSM_VERSION = "3.3.5390.0"  # Signed with SSM_KEY. AWS changes the key every year or two.
@@ -233,11 +234,15 @@ def prepare_mirrors(mdadm: Path) -> None:
     """Disable mdadm's automatic assembly and periodic checks, and load the kernel modules for mirrors.
 
     Only the agent may assemble a mirror's array. A periodic check would read the entire remote leg over the
-    network.
+    network. The host's own arrays need ARRAY lines to start without automatic assembly, and Debian's
+    initramfs ignores a file that has no such line.
     """
-    if "AUTO -all" not in (mdadm.read_text() if mdadm.exists() else "").splitlines():
+    text = mdadm.read_text() if mdadm.exists() else ""
+    if "AUTO -all" not in text.splitlines():
+        arrays = re.findall(r"(?m)^(ARRAY .*UUID=(\S+).*)", output("mdadm", "--detail", "--scan"))
+        lines = [line for line, uuid in arrays if uuid not in text]
         with mdadm.open("a") as file:
-            file.write("AUTO -all\n")
+            print("", *lines, NO_ARRAY, "AUTO -all", sep="\n", file=file)
         if shutil.which("update-initramfs"):
             run("update-initramfs", "-u")
     if CHECKS.exists():
