@@ -11,9 +11,11 @@ from dataclasses import dataclass, field, replace
 from pathlib import PurePosixPath
 
 from agent.config.toml.reader import Table
+from recovery_kits.linux.disks import normalize_name
 from recovery_kits.registry import kits
 
-PLAIN_DISK = re.compile(r"/dev/(nvme|xvd|sd|vd|disk/by-id/nvme-)[^/]+")  # It cannot be on top of a mirror.
+# Such a device cannot be on top of a mirror.
+PLAIN_DISK = re.compile(r"/dev/(nvme|xvd|sd|vd|disk/by-id/nvme-|disk/by-path/)[^/]+")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -23,7 +25,7 @@ class Location:
     hierarchy: str
     path: PurePosixPath
     device: str
-    disks: frozenset[tuple[str, str]]  # The node and the path of each replica's disk.
+    disks: frozenset[tuple[str, str]]  # The node and the normalized path of each replica's disk.
     directory: PurePosixPath = field(default_factory=PurePosixPath)  # Relative to the filesystem's root.
     volume: PurePosixPath | None = None  # The mount point of the filesystem's root.
     is_mirrored: bool = True
@@ -151,7 +153,7 @@ class _Hierarchy:
         return next((mirrors[tag] for tag in sorted(mirrors) if tag in dependencies), None)
 
     def _find_disks(self, tag: str, key: str) -> frozenset[tuple[str, str]]:
-        return frozenset((node, self._resolve(tag, node)[key]) for node in self._nodes)
+        return frozenset((node, normalize_name(self._resolve(tag, node)[key])) for node in self._nodes)
 
     def _resolve(self, tag: str, node: str) -> Table:
         return {**self._tables[tag], **self._tables[tag].get("node", {}).get(node, {})}

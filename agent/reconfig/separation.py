@@ -24,6 +24,7 @@ from agent.reconfig.data_layout import PLAIN_DISK, DataLayout, Location, Service
 from agent.reconfig.history import HISTORY_FILE, Version
 from agent.system.data_overrides import DETACH_DATA, USE_OUTDATED_MIRROR
 from agent.system.documents import inspect_document
+from recovery_kits.linux.disks import is_part_of, normalize_name
 
 _STORAGE_KITS = ("mirror", "filesystem")
 _DISK_LINKS = Path("/dev/disk")
@@ -180,7 +181,7 @@ def _list_keys(service: Service) -> list[tuple[str, str]]:
 
 def _may_be_replica(device: str, mirror: Location) -> bool:
     """Return whether `device` may be a disk of a mirror, as it is mounted after `kage mirror unconvert`."""
-    return device.startswith(("UUID=", "LABEL=")) or any(device == disk for _, disk in mirror.disks)
+    return device.startswith(("UUID=", "LABEL=")) or normalize_name(device) in dict(mirror.disks).values()
 
 
 def _names_other_disk(device: str, mirror: Location, me: str) -> bool:
@@ -194,8 +195,8 @@ def _names_other_disk(device: str, mirror: Location, me: str) -> bool:
         own = Path(replica).resolve(strict=True).name
     except OSError:
         return False
-    # A logical volume may be on any disk, and a partition's name starts with that of its disk.
-    return all(PLAIN_DISK.fullmatch(f"/dev/{name}") for name in (named, own)) and not named.startswith(own)
+    # A logical volume may be on any disk.
+    return all(PLAIN_DISK.fullmatch(f"/dev/{name}") for name in (named, own)) and not is_part_of(named, own)
 
 
 def _is_same_volume(old: Location, new: Location) -> bool:

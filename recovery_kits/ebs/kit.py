@@ -22,8 +22,8 @@ from recovery_kits.attachment.move import Attachment
 from recovery_kits.contract import CommandFailed, Permission, Tools
 from recovery_kits.ebs.volume import Volume
 from recovery_kits.filesystem.unmount import device_busy_reason
+from recovery_kits.linux.disks import ebs_link
 
-BY_ID = "/dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_"  # The NVMe serial completes udev's link.
 CLAIM_GRACE_S = 2.0  # How long to wait for exclusive access, because udev may briefly open the device.
 DETACH_TIMEOUT_S = 5.0  # The maximum time that `detach_on_remove` adds to `remove`.
 VolumeId = Annotated[str, Meta(pattern=r"^vol-[0-9a-f]{8,17}\Z", examples=["vol-0123456789abcdef0"])]
@@ -72,7 +72,7 @@ class EbsParameters:
     @property
     def device(self) -> Path:
         """Return the path of the volume's device on the node: `device_link`, or udev's link by default."""
-        return self.device_link or Path(BY_ID + self.volume.replace("-", ""))
+        return self.device_link or Path(ebs_link(self.volume))
 
 
 class EbsKit(AttachedKit[EbsParameters, Path]):

@@ -17,6 +17,7 @@ from agent.reconfig.participant import ConfigRequest
 from agent.reconfig.separation import find_separations
 from recovery_kits.contract import Check, Kit
 from recovery_kits.filesystem.kit import FilesystemKit
+from recovery_kits.linux.disks import BY_ID
 from recovery_kits.registry import kits
 from tests.support.virtual_cluster import cluster_toml, simulate
 
@@ -168,7 +169,7 @@ def test_change_needs_exactly_the_override_of_its_harm(tmp_path, name):
 
 
 @pytest.mark.parametrize("keeps_mirror", [False, True])
-@pytest.mark.parametrize("target", ["vdx", "vdb", "vdb1", "md127", "dm-0", None])
+@pytest.mark.parametrize("target", ["vdx", "vdbb", "vdb", "vdb1", "md127", "dm-0", None])
 def test_uuid_is_rejected_only_if_it_names_an_unrelated_disk(tmp_path, monkeypatch, keeps_mirror, target):
     monkeypatch.setattr("agent.reconfig.separation._DISK_LINKS", tmp_path)
     disk = tmp_path / "vdb"
@@ -184,8 +185,18 @@ def test_uuid_is_rejected_only_if_it_names_an_unrelated_disk(tmp_path, monkeypat
         parse(text.replace("/dev/vdb", str(disk)), Path("cluster.toml"), kits(), None) for text in texts
     ]
     reasons = [phrase["id"] for phrase in find_separations(*configs, tmp_path, me="b")]
-    assert reasons == [DETACHES] * (target == "vdx")
+    assert reasons == [DETACHES] * (target in {"vdx", "vdbb"})
     assert not find_separations(*configs, tmp_path, me="b", allow=["detach-data"])
+
+
+@pytest.mark.parametrize(("name", "reasons"), [("vol0a_1", [OLD_DATA]), ("vol0a1", [])])
+def test_outdated_mirror_is_recognised_under_another_link_of_its_volume(tmp_path, name, reasons):
+    texts = [protected("one", disk=f"{BY_ID}vol0a"), protected("one", disk=f"{BY_ID}vol0b")]
+    versions = [Version(number=1, digest="", text=text, time=0, node="a") for text in texts]
+    (tmp_path / HISTORY_FILE).write_bytes(msgspec.json.encode(versions))
+    texts = [texts[-1], protected("one", disk=BY_ID + name)]
+    configs = [parse(text, Path("cluster.toml"), kits(), None) for text in texts]
+    assert [phrase["id"] for phrase in find_separations(*configs, tmp_path, me="b")] == reasons
 
 
 def test_volume_without_a_mirror_may_be_named_by_the_uuid_of_a_new_disk(tmp_path, monkeypatch):

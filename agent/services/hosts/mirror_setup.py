@@ -15,7 +15,7 @@ from agent.system.atomic_file import replace_file
 from agent.system.manual import page
 from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
-from recovery_kits.linux.disks import EBS_MODEL, disk_models, is_instance_store, is_unstable_name
+from recovery_kits.linux.disks import EBS_MODEL, choose_name, disk_models, is_instance_store
 from recovery_kits.mirror.boot_assembly import PLACEHOLDER, has_own_arrays, is_discarded_by_initramfs
 from recovery_kits.mirror.disk import DiskContent, inspect_disk
 from recovery_kits.mirror.md.sysfs import device_size_bytes
@@ -36,8 +36,7 @@ def mount_point(name: str) -> Path:
 
 def stable_name(disk: str, links: Path = Path("/dev/disk/by-id")) -> str:
     """Return a name of a disk that survives a reboot, or `disk` if it is one or if the disk has none."""
-    names = [str(link) for link in links.glob("*") if is_unstable_name(disk) and link.resolve() == Path(disk)]
-    return min(names, default=disk)
+    return choose_name(disk, links)
 
 
 def describe_disk(disk: str) -> DiskState:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from argparse import Namespace
 from collections.abc import Callable
+from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock
@@ -255,6 +256,52 @@ def test_resumed_command_may_name_another_disk_only_by_an_unstable_name(site, di
     leave_unused_mirror(site)
     code, output = site.run(f"protect app --data FIRST --mirror {disk} --dry-run")
     assert (bool(code), "already uses /dev/disk/by-id/one" in output) == (is_refused, is_refused)
+
+
+@pytest.mark.parametrize(
+    ("disk", "is_refused"),
+    [
+        (f"{linux_disks.BY_ID}vol0a_1", False),
+        (f"{linux_disks.BY_ID}vol0a-ns-1", False),
+        ("/dev/disk/by-path/pci-0000:00:1f.0-nvme-1", False),
+        ("/dev/disk/by-diskseq/2", False),
+        (f"{linux_disks.BY_ID}vol0a1", True),
+        (f"{linux_disks.BY_ID}vol0a-part1", True),
+        ("/dev/mapper/data", True),
+    ],
+)
+def test_repeated_command_may_name_the_volume_by_an_alias(disk, is_refused):
+    cluster = FakeCluster(BLANK, erase="")
+    cluster.options.mirror = f"db-01=/dev/b,db-02={linux_disks.BY_ID}vol0a"
+    cluster.text += Storage(cluster, "db").tables
+    cluster.options.mirror = f"db-01=/dev/b,db-02={disk}"
+    with pytest.raises(StepError, match="already uses") if is_refused else nullcontext():
+        assert Storage(cluster, "db").is_configured
+
+
+def test_local_link_identifies_only_the_local_disk(tmp_path):
+    (link := tmp_path / "data").symlink_to("/dev/b")
+    cluster = FakeCluster(BLANK, erase="")
+    cluster.text += Storage(cluster, "db").tables
+    cluster.options.mirror = f"db-01={link},db-02=/dev/b"
+    assert Storage(cluster, "db").is_configured
+    cluster.options.mirror = str(link)
+    with pytest.raises(StepError, match="already uses /dev/b on db-02"):
+        Storage(cluster, "db")
+
+
+@pytest.mark.parametrize(("second", "is_refused"), [("vol0a_1", True), ("vol0b", False)])
+def test_one_name_may_mean_a_volume_on_each_node_but_not_a_shared_one(monkeypatch, second, is_refused):
+    monkeypatch.setattr("agent.cli.guided.protect.storage.describe_full_resync", AsyncMock(return_value=""))
+    cluster = FakeCluster(BLANK, erase="")
+    links = {"db-01": f"{linux_disks.BY_ID}vol0a", "db-02": linux_disks.BY_ID + second}
+    cluster.change_host = lambda node, _: HostReport(
+        disk=DiskState(path=links[node], size_bytes=100, is_blank=True)
+    )
+    storage = Storage(cluster, "db")
+    with pytest.raises(StepError, match="both use the volume vol-0a") if is_refused else nullcontext():
+        storage.require_usable_disk(1)
+    assert all(link in storage.tables for link in links.values())
 
 
 def test_mirror_path_is_refused_without_a_mirror_and_may_be_repeated_with_one(site):

@@ -38,7 +38,15 @@ from agent.services.hosts.messages import DiskState, HostReport, Inspect, ListDi
 from agent.services.hosts.mirror_setup import BLANK_DISK_HINT, mount_point
 from agent.system.manual import page
 from agent.system.programs import find_program
-from recovery_kits.linux.disks import INSTANCE_STORE_MODEL, INSTANCE_STORE_RISK, is_unstable_name
+from recovery_kits.linux.disks import (
+    INSTANCE_STORE_MODEL,
+    INSTANCE_STORE_RISK,
+    ebs_volume_id,
+    is_same_device,
+    is_unstable_name,
+    may_have_become,
+    normalize_name,
+)
 from recovery_kits.mirror.parameters import MirrorParameters
 
 INSPECTION_TIMEOUT_S = 120.0
@@ -210,11 +218,24 @@ class Storage:
                         Sentence(message("hint-larger-disk")),
                         field=f"disks.{node}",
                     )
+        self._require_separate_volumes()
         self._require_blank_disks(disks)
         self._unrecognised = [node for node, disk in disks.items() if disk.state == "unrecognised"]
         size, region = disks[self._cluster.me].size_bytes, self._cluster.values.get("aws", {}).get("region")
         estimate = describe_full_resync(self._tag, size or 0, self._disks.values(), region=region)
         self._estimates = [asyncio.run(estimate)]
+
+    def _require_separate_volumes(self) -> None:
+        """Raise StepError if two nodes have the same disk, which EBS Multi-Attach permits."""
+        users = dict[str, str]()
+        for node, disk in self._disks.items():
+            other = users.setdefault(normalize_name(disk), node)
+            if other != node and (volume := ebs_volume_id(disk)):
+                raise StepError(
+                    Sentence(message("mistake-shared-volume", volume=volume, node=node, other=other)),
+                    Sentence(message("hint-blank-volume")),
+                    field=f"disks.{node}",
+                )
 
     def _describe_disk(self, node: str) -> DiskState | None:
         try:
@@ -279,11 +300,12 @@ class Storage:
 
     def _require_same_disks(self, named: dict[str, str]) -> None:
         for node, disk in named.items():
-            # The first run has replaced an unstable name, which may denote another disk by now.
-            if (configured := self._disks.get(node)) != disk and not is_unstable_name(disk):
+            configured = str(self._disks.get(node))
+            is_local_alias = node == self._cluster.me and is_same_device(disk, configured)
+            if not (is_local_alias or may_have_become(disk, configured)):
                 cli = "name that disk in --mirror, or change the mirror with `kage config apply`"
                 raise StepError(
-                    Sentence(message("mistake-other-disk", tag=self._tag, disk=str(configured), node=node)),
+                    Sentence(message("mistake-other-disk", tag=self._tag, disk=configured, node=node)),
                     Sentence(message("hint-same-disk"), cli=cli),
                     exits.USAGE,
                     field=f"disks.{node}",

@@ -35,7 +35,7 @@ from agent.cli.ui.terminal import print_error
 from agent.config.model import Config
 from agent.system.backup_view import Backup
 from recovery_kits.contract import ALWAYS
-from recovery_kits.ebs.kit import BY_ID
+from recovery_kits.linux.disks import ebs_link
 
 Purpose = Literal["restore", "test", "files"]
 HIERARCHY, INSTANCE = "kagemusha:hierarchy", "kagemusha:instance"
@@ -250,7 +250,7 @@ class Account:
 
 def device_link(volume: str) -> Path:
     """Return the link that udev creates for an attached volume on a Nitro instance."""
-    return Path(BY_ID + volume.replace("-", ""))
+    return Path(ebs_link(volume))
 
 
 def _converge(advance: Callable[[], Observation], timeout_s: float, hint: str) -> None:
