@@ -68,6 +68,7 @@ class DiskDetails(msgspec.Struct, frozen=True, kw_only=True):
     why: str = ""
     converted: bool = False  # The disk holds a replica that `convert` created from a filesystem.
     filesystem: str = ""  # "ext4" or "xfs" if the disk holds such a filesystem instead of a replica.
+    volume: str = ""  # The ID of the EBS volume, if the disk is one. An agent before 0.7.0 reports none.
 
 
 class BitmapDetails(msgspec.Struct, frozen=True, kw_only=True):

@@ -48,7 +48,13 @@ from agent.cli.operate.snapshot_retention import (
     plan_retention,
 )
 from agent.cli.operate.snapshot_verdicts import select_command
-from agent.cli.operate.snapshot_volumes import Ec2Snapshots, SnapshotError, configured_volumes, open_session
+from agent.cli.operate.snapshot_volumes import (
+    Ec2Snapshots,
+    SnapshotError,
+    configured_volumes,
+    open_session,
+    resolve_volumes,
+)
 from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.config.errors import ConfigError
 from agent.config.model import Config
@@ -99,7 +105,7 @@ def make_snapshot(options: Namespace) -> int:
         return exits.USAGE
     client = AgentClient(options.socket)
     try:
-        config = load_file(options.config, options.socket)
+        config = resolve_volumes(load_file(options.config, options.socket), client)
         mirrors = (
             mirrors_of(client, options.hierarchy) if options.tag is None else [client.mirror(options.tag)]
         )

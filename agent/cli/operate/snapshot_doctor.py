@@ -13,12 +13,19 @@ from collections.abc import Awaitable
 from itertools import islice
 from typing import Any
 
+from agent.api.client import AgentClient
 from agent.api.reports import DoctorReport, DoctorView
 from agent.aws import AwsError, AwsFault, AwsSession
 from agent.cli.operate.snapshot_catalogue import Catalogue, mirrored_hierarchies, read_catalogue
 from agent.cli.operate.snapshot_policy import TEMPORARY
 from agent.cli.operate.snapshot_retention import CLUSTER, Snapshot
-from agent.cli.operate.snapshot_volumes import Ec2Snapshots, SnapshotError, configured_volumes, open_session
+from agent.cli.operate.snapshot_volumes import (
+    Ec2Snapshots,
+    SnapshotError,
+    configured_volumes,
+    open_session,
+    resolve_volumes,
+)
 from agent.cli.setup import doctor
 from agent.config.model import Config
 from agent.core.ids import HierarchyId
@@ -39,7 +46,11 @@ SUMMARIES = {
 
 def show_doctor(options: Namespace) -> int:
     """Run `kage doctor`, including the checks of backups."""
-    return doctor.show_doctor(options, lambda config, report: asyncio.run(check_backups(config, report)))
+
+    def extend(config: Config, report: DoctorReport) -> None:
+        asyncio.run(check_backups(resolve_volumes(config, AgentClient(options.socket)), report))
+
+    return doctor.show_doctor(options, extend)
 
 
 async def check_backups(config: Config, report: DoctorReport) -> None:

@@ -8,13 +8,14 @@ from argparse import Namespace
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 
+from agent.api.client import AgentClient
 from agent.aws import AwsError
 from agent.cli import exits
 from agent.cli.common.config_file import load_error_hint, load_file
 from agent.cli.operate.snapshot_catalogue import Catalogue, mirrored_hierarchies, read_catalogue
 from agent.cli.operate.snapshot_pruning import annotate, plan_around_preserved, schedule_planner
 from agent.cli.operate.snapshot_retention import REASONS, Retention
-from agent.cli.operate.snapshot_volumes import Ec2Snapshots, SnapshotError, open_session
+from agent.cli.operate.snapshot_volumes import Ec2Snapshots, SnapshotError, open_session, resolve_volumes
 from agent.cli.ui.screen import Cell, Grid, Row, Screen
 from agent.cli.ui.terminal import print_error, print_json
 from agent.config.errors import ConfigError
@@ -36,7 +37,7 @@ _OTHERS = (
 def list_backups(options: Namespace) -> int:
     """Run `kage mirror backups`. If one region does not respond, still list the other."""
     try:
-        config = load_file(options.config, options.socket)
+        config = resolve_volumes(load_file(options.config, options.socket), AgentClient(options.socket))
         backups, errors, unknown = asyncio.run(_collect(config, options.hierarchy, options.from_cluster))
     except ConfigError as error:
         print_error(str(error), load_error_hint(options.config, "kage --config FILE mirror backups"))

@@ -32,7 +32,7 @@ from agent.cli.operate.snapshot_pruning import (
     schedule_planner,
 )
 from agent.cli.operate.snapshot_retention import HOLD, SCHEDULED, WHOLE, Retention, Snapshot
-from agent.cli.operate.snapshot_volumes import Ec2Snapshots, SnapshotError, open_session
+from agent.cli.operate.snapshot_volumes import Ec2Snapshots, SnapshotError, open_session, resolve_volumes
 from agent.cli.ui.terminal import print_json_line
 from agent.config.load import parse
 from agent.config.model import Config
@@ -163,7 +163,7 @@ def main(socket: str, hierarchy: str, role: Role) -> None:
     client = AgentClient(Path(socket))
     try:
         config = parse(client.config().text, Path("the active configuration"), kits(), None)
-        report = asyncio.run(SchedulePass(client, config, hierarchy, role).run())
+        report = asyncio.run(SchedulePass(client, resolve_volumes(config, client), hierarchy, role).run())
     except (ApiError, SnapshotError) as error:
         report = PassReport(errors={"backup": str(error)})
     print_json_line(report)

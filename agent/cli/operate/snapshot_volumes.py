@@ -9,19 +9,26 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
+from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
+from agent.api.client import AgentClient
+from agent.api.errors import ApiError
+from agent.api.reports.mirrors import MirrorReport
 from agent.aws import AwsError, AwsFault, AwsSession
 from agent.cli.operate.snapshot_retention import CLUSTER, Snapshot
 from agent.config.model import Config
 from agent.core.ids import Tag
 from agent.system.backup_view import KeepReason
 from recovery_kits.contract import ALWAYS
-from recovery_kits.linux.disks import ebs_volume_id
+from recovery_kits.linux.disks import ebs_link, ebs_volume_id
 
 CONNECT_TIMEOUT_MS, READ_TIMEOUT_MS = 5_000, 30_000
 RETRY_DELAYS_S = (0.5, 1.0, 2.0, 4.0, 8.0)  # A new snapshot is not visible at once (eventual consistency).
 MAX_FILTER_VALUES = 150  # EC2 accepts 200 values in all filters of a request together.
+# In any other state, a kernel name may have passed to another volume, such as the root volume.
+_OWN_DISK_STATES = frozenset({"ok", "slow", "partial", "blank"})
 
 
 class SnapshotError(Exception):
@@ -45,6 +52,41 @@ def configured_volumes(config: Config, tag: str) -> dict[str, str]:
         for node, parameters in (setup.parameters.items() if setup else ())
         if (volume := ebs_volume_id(str(getattr(parameters, "disk", ""))))
     }
+
+
+def resolve_volumes(config: Config, client: AgentClient) -> Config:
+    """Return `config` for use with backups: a disk without a volume's ID is replaced by its volume's link.
+
+    Only its own host knows what a name such as /dev/sdf means, so the volume of a node that does not report
+    one stays unknown. The agent is not asked if the configuration identifies every volume.
+    """
+    unresolved = {
+        tag
+        for tag, setup in config.resources.items()
+        if setup.kit == "mirror" and configured_volumes(config, tag).keys() != setup.parameters.keys()
+    }
+    try:
+        mirrors = [mirror for mirror in client.mirrors() if mirror.tag in unresolved] if unresolved else []
+    except ApiError:
+        return config
+    resources = dict(config.resources)
+    for mirror in mirrors:
+        setup = resources[Tag(mirror.tag)]
+        parameters = dict(setup.parameters)
+        for node, own in setup.parameters.items():
+            if volume := _reported_volume(mirror, node, own.disk):
+                parameters[node] = replace(own, disk=Path(ebs_link(volume)))
+        resources[setup.tag] = replace(setup, parameters=parameters)
+    return replace(config, resources=resources)
+
+
+def _reported_volume(mirror: MirrorReport, node: str, path: Path) -> str:
+    """Return the volume that a node uses under the name `path`, or "" if that name has to stay as it is."""
+    replica = mirror.nodes.get(node)
+    if replica is None or replica.details is None or ebs_volume_id(str(path)):
+        return ""
+    disk = replica.details.disk
+    return disk.volume if disk.path == str(path) and disk.state in _OWN_DISK_STATES else ""
 
 
 class Ec2Snapshots:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from argparse import Namespace
 from dataclasses import replace
 
+from agent.api.client import AgentClient
 from agent.aws import AwsError
 from agent.aws.metadata import read_account
 from agent.aws.policy import MAX_INLINE_POLICY_SIZE, ArnScope, build_policy, policy_size
@@ -12,9 +13,11 @@ from agent.aws.session import METADATA_TIMEOUT_S
 from agent.cli import exits
 from agent.cli.common.config_file import load_error_hint
 from agent.cli.operate.snapshot_policy import backup_permissions, snapshot_permissions
+from agent.cli.operate.snapshot_volumes import configured_volumes, resolve_volumes
 from agent.cli.ui.terminal import print_error, print_json
 from agent.config.errors import ConfigError
 from agent.config.load import load
+from agent.config.model import Config
 from agent.doctor.collect import PERMISSION
 from agent.doctor.permissions import required_permissions
 from agent.doctor.subscriptions import subscription_permissions
@@ -37,7 +40,9 @@ def show_policy(options: Namespace) -> int:
     regions = {options.copy_backups_to, *(schedule.copy_to for schedule in config.backups.values())}
     has_backups = options.with_backups or options.copy_backups_to or options.restore_from or config.backups
     if options.with_snapshots or has_backups:
+        config = resolve_volumes(config, AgentClient(options.socket))
         required += snapshot_permissions(config)
+        _mention_unknown_volumes(config)
     if has_backups:
         required += backup_permissions(config.cluster.name, [*filter(None, regions)], options.restore_from)
     if not required:
@@ -53,6 +58,16 @@ def show_policy(options: Namespace) -> int:
         )
     print_json(policy)
     return exits.OK
+
+
+def _mention_unknown_volumes(config: Config) -> None:
+    for tag, setup in config.resources.items():
+        unknown = sorted(setup.parameters.keys() - configured_volumes(config, tag).keys())
+        if setup.kit == "mirror" and unknown:
+            print_error(
+                f"the policy allows no backup of {tag} on {', '.join(unknown)}: the EBS volume is unknown",
+                "name each disk by its link in /dev/disk/by-id",
+            )
 
 
 def _resolve_account_and_region(account: str | None, region: str | None) -> ArnScope:

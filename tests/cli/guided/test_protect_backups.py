@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import tomllib
+from unittest.mock import Mock
 
 import pytest
 
+from agent.api.reports.mirrors import DiskDetails, MirrorDetails, MirrorOnNode
 from agent.cli.guided.protect import backups, tables
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.steps import StepError
@@ -25,6 +27,7 @@ class LocalCluster(Cluster):
     def __init__(self, *options, text=None):
         self.options = build_parser().parse_args(["protect", "app", *options])
         self.text = text or CONFIG.format(region=REGION, **VOLUMES)
+        self.client = Mock(mirrors=list)
 
     def change(self, edit):
         self.text = edit(self.text)
@@ -48,6 +51,18 @@ def test_options_set_only_their_own_keys_and_can_be_repeated():
         "copy_to": "us-west-2",
     }
     assert second.steps()[0].done
+
+
+@pytest.mark.usefixtures("aws_server")
+def test_schedule_is_set_for_a_disk_whose_volume_only_its_node_knows():
+    text = CONFIG.format(region=REGION, **VOLUMES | {"second": "/dev/sdf"})
+    cluster = LocalCluster("--backup-every", "24h", text=text)
+    details = MirrorDetails(disk=DiskDetails(path="/dev/sdf", state="ok", volume="vol-0b"))
+    nodes = {"db-02": MirrorOnNode(standing="alive", in_sync=True, details=details)}
+    cluster.client = Mock(mirrors=lambda: [Mock(tag="mirror-dir1", nodes=nodes)])
+    cluster.steps()[0].apply()
+    assert cluster.steps()[0].done
+    assert '"/dev/sdf"' in cluster.text
 
 
 def test_schedule_is_refused_without_a_mirror_ebs_volumes_or_permission(aws_server):

@@ -14,7 +14,12 @@ from agent.cli.guided.steps import Step, StepError
 from agent.cli.operate.snapshot_catalogue import mirror_tags, read_catalogue
 from agent.cli.operate.snapshot_copies import check_copy_region
 from agent.cli.operate.snapshot_policy import BILLING
-from agent.cli.operate.snapshot_volumes import SnapshotError, configured_volumes, open_session
+from agent.cli.operate.snapshot_volumes import (
+    SnapshotError,
+    configured_volumes,
+    open_session,
+    resolve_volumes,
+)
 from agent.cli.ui.sentences import Paragraph, Sentence
 from agent.config.load import parse
 from agent.config.model import Config
@@ -86,7 +91,8 @@ def _apply(cluster: Cluster, name: str, keys: dict[str, str]) -> None:
             editor.set(("hierarchy", name, "backup", key), value)
         return editor.text()
 
-    config, region = parse(cluster.text, Path("cluster.toml"), kits(), None), keys.get("copy_to")
+    config = resolve_volumes(parse(cluster.text, Path("cluster.toml"), kits(), None), cluster.client)
+    region = keys.get("copy_to")
     for tag in mirror_tags(config, name):
         if configured_volumes(config, tag).keys() != config.resources[Tag(tag)].parameters.keys():
             hint = "name each disk by its link in /dev/disk/by-id, with `kage config edit`"

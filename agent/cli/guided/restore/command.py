@@ -28,7 +28,7 @@ from agent.cli.guided.restore.layout import Layout, read_layout
 from agent.cli.guided.restore.procedure import Restore
 from agent.cli.guided.restore.source import read_choices
 from agent.cli.guided.steps import StepError, interrupt_on_signals
-from agent.cli.operate.snapshot_volumes import SnapshotError, open_session
+from agent.cli.operate.snapshot_volumes import SnapshotError, open_session, resolve_volumes
 from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.config.errors import ConfigError
 from agent.config.load import parse
@@ -83,7 +83,7 @@ def restore(options: Namespace) -> int:
 
 def _read_layout(client: AgentClient, name: str) -> tuple[Config, Layout]:
     active = client.config()
-    config = parse(active.text, Path(active.source), kits(), None)
+    config = resolve_volumes(parse(active.text, Path(active.source), kits(), None), client)
     return config, read_layout(config, name, client.status().node)
 
 
