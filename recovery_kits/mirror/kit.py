@@ -37,6 +37,7 @@ from recovery_kits.contract import (
 from recovery_kits.linux.disk_format import DiskFormat, HasDiskFormat
 from recovery_kits.linux.disks import (
     DiskIdentityRecord,
+    attached_volume,
     is_unstable_name,
     unstable_name_warning,
     volume_serial,
@@ -384,6 +385,7 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
             "attach_ms": self._attach_ms if source is not None else None,
             "disk": {
                 "path": self._spec.disk,
+                "volume": attached_volume(self._spec.disk),
                 "size_bytes": self._leg_bytes(),
                 "converted": self._spec.leg != self._spec.disk if found is None else found.is_converted,
                 "filesystem": found.filesystem.type if found is not None and found.filesystem else "",

@@ -7,7 +7,7 @@ import threading
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 from uuid import UUID
 
 import pytest
@@ -300,8 +300,10 @@ async def test_slow_disk_is_reported_without_failing_quick_check(
     check = await world.kit.quick_check()
     assert (check.health, check.why) == (Health.UNKNOWN, slow.slow_disk_warning)
     told = {"path": "/dev/sdx", "size_bytes": None, "state": "slow", "why": slow.slow_disk_warning}
-    told |= {"converted": False, "filesystem": ""}
+    told |= {"converted": False, "filesystem": "", "volume": ""}
     assert world.kit.details()["disk"] == told
+    with patch("recovery_kits.mirror.kit.attached_volume", {"/dev/sdx": "vol-0a"}.get):
+        assert world.kit.details()["disk"]["volume"] == "vol-0a"
 
 
 @on_loop
