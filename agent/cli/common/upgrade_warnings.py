@@ -1,8 +1,8 @@
 """The changelog's required actions, and the detection of those that apply to a cluster.
 
-`REQUIRED_ACTIONS` has an entry for each row under "Action required" or "Recommended checks" in CHANGELOG.md,
-from release 0.4.0 on. An action applies only to an upgrade that crosses its release, so its warning ends with
-that upgrade.
+`REQUIRED_ACTIONS` has an entry for each row under "Action required" or "Recommended checks" in CHANGELOG.md
+and docs/reference/earlier-releases.md, from release 0.4.0 on. An action applies only to an upgrade that
+crosses its release, so its warning ends with that upgrade.
 """
 
 from __future__ import annotations
@@ -277,8 +277,25 @@ def _unverified_mirrors(config: Config) -> Iterator[Finding]:
     )
 
 
+def _mirrors_at_boot(config: Config) -> Iterator[Finding]:
+    return _finding(
+        _resources(config, lambda resource: resource.kit == "mirror"),
+        "on Debian and Ubuntu, the initramfs may let mdadm take the disk of {} at boot",
+        "run `kage doctor` on each of its nodes, and then any command that it prints for the initramfs",
+    )
+
+
+def _repaired_replicas(config: Config) -> Iterator[Finding]:
+    return _finding(
+        _resources(config, lambda resource: resource.kit == "mirror"),
+        "in an earlier release, `kage mirror full-resync` may have had no effect on {}",
+        "if you have repaired a replica with that command, run `kage mirror verify TAG`",
+    )
+
+
 _V4, _V5 = (0, 4, 0), (0, 5, 0)
 _V6 = (0, 6, 0)
+_V7 = (0, 7, 0)
 _OUTSIDE = Undetectable("the cluster does not know the programs that call it")
 
 REQUIRED_ACTIONS = (
@@ -328,4 +345,14 @@ REQUIRED_ACTIONS = (
         is_advice=True,
     ),
     RequiredAction(_V6, "A mirror", _unverified_mirrors, is_due_afterwards=True, is_advice=True),
+    RequiredAction(
+        _V7, "A mirror on Debian or Ubuntu", _mirrors_at_boot, is_due_afterwards=True, is_advice=True
+    ),
+    RequiredAction(
+        _V7,
+        "A replica that you have repaired with `kage mirror full-resync`",
+        _repaired_replicas,
+        is_due_afterwards=True,
+        is_advice=True,
+    ),
 )

@@ -108,9 +108,8 @@ def _upgrade_warnings(status: StatusReport, active: ConfigReport, package: str, 
         lines += [f"{heading}: {_describe(finding)}" for finding in action.find(config)]
     undetectable = [action.condition for action in actions if isinstance(action.detector, Undetectable)]
     if undetectable:
-        lines.append(
-            'See "Action required" in the changelog if you have any of these, which cannot be detected:'
-        )
+        notes = page("docs/reference/earlier-releases.md")  # All such actions belong to release 0.4.0.
+        lines.append(f'See "Action required" in {notes} if you have any of these, which cannot be detected:')
     return [*lines, *(f"- {condition}" for condition in undetectable)]
 
 

@@ -15,7 +15,8 @@ from tests.machines.settings import overlay
 
 pytestmark = pytest.mark.slow
 
-CHANGELOG = Path(__file__).parents[3] / "CHANGELOG.md"
+ROOT = Path(__file__).parents[3]
+CHANGELOG = (ROOT / "CHANGELOG.md").read_text() + (ROOT / "docs/reference/earlier-releases.md").read_text()
 BASE = """
 [cluster]
 name = "garoon"
@@ -39,7 +40,7 @@ BEFORE, AFTER = "Before you install 0.4.0: ", "After every node has 0.4.0: "
 
 def changelog_rows():
     """Yield the release, the condition, the timing and the urgency of each action from release 0.4.0 on."""
-    for version, section in re.findall(r"(?ms)^## (\S+)(.*?)(?=^## |\Z)", CHANGELOG.read_text()):
+    for version, section in re.findall(r"(?ms)^## (\d\S+)(.*?)(?=^## |\Z)", CHANGELOG):
         actions = re.search(r"(?ms)^### (Action required|Recommended checks)$(.*?)(?=^#|\Z)", section)
         if actions is None or parse_release(version) < (0, 4):
             continue
@@ -60,8 +61,7 @@ def test_every_required_action_has_detector_or_reason():
         for action in REQUIRED_ACTIONS
     }
     assert not rows - entries, "Add these rows to REQUIRED_ACTIONS in agent/cli/common/upgrade_warnings.py."
-    documented = {release for release, *_ in rows}
-    assert not {entry for entry in entries - rows if entry[0] in documented}, "The changelog lacks these."
+    assert not entries - rows, "The changelog lacks these."
     for action in REQUIRED_ACTIONS:
         assert (
             action.detector.reason if isinstance(action.detector, Undetectable) else callable(action.detector)
@@ -117,6 +117,20 @@ def test_plan_advises_to_verify_the_mirrors_of_earlier_releases(plan):
     advice = r"After every node has 0.6.0 \(advice\): .*shop.*kage mirror verify"
     assert re.search(advice, plan(MIRROR, ("0.5.0", "0.5.0"), "0.6.0"))
     assert not re.search(advice, plan(UNIT, ("0.5.0", "0.5.0"), "0.6.0"))
+
+
+@pytest.mark.parametrize("check", ["initramfs.*kage doctor", "full-resync.*kage mirror verify"])
+def test_plan_advises_the_checks_of_0_7_0_only_for_a_mirror(plan, check):
+    advice = rf"After every node has 0.7.0 \(advice\): .*{check}"
+    assert re.search(advice, plan(MIRROR, ("0.6.0", "0.6.0"), "0.7.0"))
+    assert not re.search(advice, plan(UNIT, ("0.6.0", "0.6.0"), "0.7.0"))
+
+
+def test_plan_names_the_page_that_explains_the_undetectable_actions(plan):
+    page = re.search(r'See "Action required" in (\S+) if', plan(UNIT))[1]
+    conditions = [item.condition for item in REQUIRED_ACTIONS if isinstance(item.detector, Undetectable)]
+    assert conditions
+    assert [text for text in conditions if f"| {text} |" not in (ROOT / page).read_text()] == []
 
 
 def test_plan_names_disabled_metadata_only_if_cluster_uses_aws(plan, monkeypatch, tmp_path):
