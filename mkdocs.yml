@@ -141,6 +141,7 @@ nav:
       - Compatibility: docs/reference/compatibility.md
       - Benchmarks: docs/reference/benchmarks.md
       - Changelog: CHANGELOG.md
+      - Earlier releases: docs/reference/earlier-releases.md
       - Security policy: SECURITY.md
   - Explanation:
       - Safety guarantees: docs/explanation/safety.md
@@ -161,6 +162,9 @@ nav:
   - Development:
       - Contributing: CONTRIBUTING.md
       - Architecture: docs/development/architecture.md
+      - Checks for a change: docs/development/checks.md
+      - Checklist for additions: docs/development/additions.md
+      - Map of the tests: tests/README.md
       - Cluster protocol: docs/development/protocol.md
       - Stored formats: docs/development/formats.md
       - Cluster simulation: docs/development/simulation.md

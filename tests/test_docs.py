@@ -21,7 +21,7 @@ from tests.docs.reference import FOLDER, PAGES
 ROOT = Path(__file__).parents[1]
 DOCUMENTS = sorted(
     path
-    for pattern in ("*.md", "docs/**/*.md", "recovery_kits/**/*.md", "examples/**/*.md")
+    for pattern in ("*.md", "docs/**/*.md", "recovery_kits/**/*.md", "examples/**/*.md", "tests/README.md")
     for path in ROOT.glob(pattern)
 )
 LINK = re.compile(r"\]\((?!https?://|#|mailto:)([^)#\s]+)")
@@ -139,3 +139,33 @@ def test_architecture_page_names_every_package() -> None:
     page = (ROOT / "docs/development/architecture.md").read_text()
     packages = {f"`agent/{path.parent.name}`" for path in ROOT.glob("agent/*/__init__.py")}
     assert {package for package in packages if package not in page} == set()
+
+
+def test_map_of_the_tests_names_every_directory() -> None:
+    page = (ROOT / "tests/README.md").read_text()
+    directories = {path.parent.name for path in ROOT.glob("tests/*/*.py")}
+    assert {name for name in directories if f"`{name}`" not in page} == set()
+
+
+@pytest.mark.parametrize("name", ["architecture.md", "additions.md", "checks.md"])
+def test_paths_named_in_guides_to_the_code_exist(name: str) -> None:
+    page = (ROOT / "docs/development" / name).read_text()
+    paths = re.findall(r"`((?:agent|recovery_kits|tests)/[\w/.]+)`", page)
+    assert paths
+    assert [path for path in paths if not (ROOT / path).exists()] == []
+
+
+@pytest.mark.parametrize(
+    "anchor",
+    [
+        "clusters-with-older-releases",
+        "check-mirrors-that-an-earlier-release-has-run",
+        "load-balancers-behind-a-proxy",
+        *(f"downgrade-to-0{minor}0" for minor in range(1, 6)),
+    ],
+)
+def test_changelog_keeps_the_anchors_to_which_released_manuals_link(anchor: str) -> None:
+    page = (ROOT / "CHANGELOG.md").read_text()
+    titles = re.findall(r"(?m)^#+ (.*)", page)
+    anchors = {title.lower().replace(".", "").replace(" ", "-") for title in titles}
+    assert anchor in anchors | set(re.findall(r'<a id="(.*?)">', page))

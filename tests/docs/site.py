@@ -15,7 +15,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-PAGES = ("*.md", "docs/**/*.md", "recovery_kits/*/README.md", "examples/**/*.md", "terraform/**/*.md")
+PAGES = (
+    *("*.md", "docs/**/*.md", "recovery_kits/*/README.md", "examples/**/*.md", "terraform/**/*.md"),
+    "tests/README.md",
+)
 LINK = re.compile(r"\]\((?!https?://|#|mailto:)([^)#\s]+)|<img [^>]*src=\"(?!https?://)([^\"]+)\"")
 BUILD_TIMEOUT_S = 180.0
 
