@@ -13,6 +13,7 @@ import gzip
 import os
 import shutil
 import sys
+import zipfile
 from pathlib import Path
 
 from agent.cli.tools.completion import script
@@ -21,6 +22,7 @@ from packages.target import ROOT, BuildTarget, call
 from packages.wheel import wheel_version
 
 VENV_PATH = Path("opt/kagemusha")
+MANUAL_PATH = "share/doc/kagemusha"
 # Wheels with these tags need at most glibc 2.28, so they run on Debian 12, Ubuntu 24.04, Amazon Linux 2023
 # and RHEL 9.
 MANYLINUX = ("manylinux_2_28", "manylinux_2_17", "manylinux2014", "manylinux2010", "manylinux1")
@@ -44,7 +46,7 @@ def stage(root: Path, wheel: Path, target: BuildTarget, epoch: str) -> None:
     (root / "etc/kagemusha").mkdir(parents=True)
     _copy_units(root / "usr/lib")
     _write_completions_and_manual(root / "usr/share", wheel_version(wheel), target)
-    _copy_documents(root / "usr/share/doc/kagemusha")
+    _extract_documents(wheel, root / "usr" / MANUAL_PATH)
     _compile(root, target)
     _normalize_metadata(root, int(epoch))
 
@@ -151,17 +153,17 @@ def _write_completions_and_manual(share: Path, version: str, target: BuildTarget
         (share / name).write_bytes(content)
 
 
-def _copy_documents(destination: Path) -> None:
-    destination.mkdir(parents=True)
-    for name in ("README.md", "CHANGELOG.md"):
-        shutil.copyfile(ROOT / name, destination / name)
+def _extract_documents(wheel: Path, destination: Path) -> None:
+    """Install the manual that the wheel contains, and the licence."""
+    prefix = f"kagemusha-{wheel_version(wheel)}.data/data/{MANUAL_PATH}/"
+    with zipfile.ZipFile(wheel) as archive:
+        for member in archive.infolist():
+            if member.filename.startswith(prefix):
+                path = destination / member.filename.removeprefix(prefix)
+                path.parent.mkdir(parents=True, exist_ok=True)
+                path.write_bytes(archive.read(member))
+                path.chmod(member.external_attr >> 16 & 0o777)  # The examples include scripts.
     shutil.copyfile(ROOT / "LICENSE", destination / "copyright")
-    shutil.copytree(ROOT / "docs", destination / "docs")
-    for readme in ROOT.glob("recovery_kits/*/README.md"):
-        copy = destination / readme.relative_to(ROOT)
-        copy.parent.mkdir(parents=True)
-        shutil.copyfile(readme, copy)
-    shutil.copytree(ROOT / "examples", destination / "examples", ignore=shutil.ignore_patterns("__pycache__"))
 
 
 def _normalize_metadata(root: Path, epoch_s: int) -> None:

@@ -35,7 +35,7 @@ def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
     tree = tmp_path / "tree"
     (tree / "packages").mkdir(parents=True)
-    for name in ("pyproject.toml", "README.md", "LICENSE", "packages/version.py"):
+    for name in ("pyproject.toml", "README.md", "LICENSE", "packages/documents.py", "packages/version.py"):
         shutil.copy(ROOT / name, tree / name)
     set_version(tree, "0.4.0.dev")
     return tree
