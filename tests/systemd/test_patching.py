@@ -122,7 +122,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 @pytest.mark.long
 def test_parallel_upgrade_and_reboot_of_owner_reset_no_node(cluster: Cluster) -> None:
     (install,) = commands("Upgrade only the agent")
-    leave, update, wait = commands("Reboot one node at a time")
+    leave, update, restart, wait = commands("Reboot one node at a time")
     application = cluster.application_pid(OWNER)
 
     in_parallel(lambda node: cluster.boxes[node].run("sh", "-ec", install), STANDBY, THIRD)
@@ -131,7 +131,8 @@ def test_parallel_upgrade_and_reboot_of_owner_reset_no_node(cluster: Cluster) ->
     assert actions(cluster) == {OWNER: ["restore"]}
 
     cluster.boxes[OWNER].run("sh", "-ec", leave)
-    reboot(cluster, OWNER, update)
+    cluster.boxes[OWNER].run("sh", "-ec", update)
+    reboot(cluster, OWNER, restart)
     boot(cluster, OWNER)
     cluster.boxes[OWNER].run("sh", "-ec", wait)
     assert actions(cluster) == {OWNER: ["restore", "remove"], STANDBY: ["restore"]}
