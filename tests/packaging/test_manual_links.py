@@ -40,10 +40,10 @@ def test_manual_of_a_wheel_from_the_source_archive_has_no_dead_link(tmp_path: Pa
     epoch = "1700000000"
     with tarfile.open(build_sdist(tmp_path, epoch)) as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4 added filters.
-        archive.extractall(tmp_path / "source")  # noqa: S202
+        archive.extractall(tmp_path / "source")
     (source,) = (tmp_path / "source").iterdir()
     with zipfile.ZipFile(build_wheel(tmp_path, epoch, source)) as wheel:
-        wheel.extractall(tmp_path / "wheel")  # noqa: S202
+        wheel.extractall(tmp_path / "wheel")
     (manual,) = tmp_path.glob(f"wheel/*.data/data/{MANUAL}")
     assert_complete(manual)
 
