@@ -4,13 +4,14 @@ Invariants:
 - A fact is a cause only if it concerns the resource. A filesystem that the resource does not depend on, and a
   port, need an error in the resource's own output that points to them.
 - A fact about a dependency yields to an error that names a different, specific reason.
+- A connection that this host has aborted is never a cause, because a failover resets those of its address.
 - Secrets must be masked before the findings are passed in, because quotations are cut here.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 from agent.core.messages import shorten_reason
@@ -44,6 +45,7 @@ _IN_USE = re.compile(
 )
 # systemd reports an unknown account with the error ESRCH, whose text is misleading.
 _NO_ACCOUNT = re.compile(r"Failed to determine (user|group) credentials: No such process")
+_ABORTED = re.compile(r"(?i)software caused connection abort|\bECONNABORTED\b")
 _PORT = re.compile(r"(?:\S:|\bport:? |', )(\d{1,5})\b")
 _PATH = re.compile(r"(?<![\w./])/[\w.@+/-]+")
 # The parts of a message that differ between two attempts: a PID, and the request that a web server appends.
@@ -73,6 +75,7 @@ class Findings:
     lines: list[str] = field(default_factory=list)
     answer: str = ""  # The failure of the latest health check.
     responds: bool = False  # That failure is a response, so the application is running.
+    hangs: bool = False  # That failure is the timeout of an HTTP request.
     expired_target: str = ""  # The target of a health check that has met an expired certificate.
     out_of_memory: str = ""  # The unit or process that was killed for lack of memory.
     exit: str = ""  # The supervisor's statement about the application's abnormal end.
@@ -136,14 +139,36 @@ def select_cause(findings: Findings) -> Cause | None:
     return Cause(id=causes.OBSERVED, values={"why": _quote(findings.exit or findings.detail)})
 
 
+def drop_aborted_connections(lines: Sequence[str]) -> list[str]:
+    """Return the lines without the errors and tracebacks about connections that this host has reset."""
+    kept = list[str]()
+    for line in lines:
+        if not _ABORTED.search(line):
+            kept.append(line)
+            continue
+        start = len(kept) - 1
+        while start > 0 and strip_prefix(kept[start])[:1].isspace():
+            start -= 1
+        if kept and "Traceback (most recent call last)" in kept[start]:
+            del kept[start:]
+    return kept
+
+
+def _may_explain_hang(line: str) -> bool:
+    """Return whether a line is not about one client's request, or else names a backend or a shortage."""
+    return ", client: " not in line or ", upstream: " in line or bool(find_grave_line([line]))
+
+
 def _find_line(findings: Findings, minimum: Grade = Grade.COMPLAINT) -> str:
     if findings.is_killed and not findings.is_start:  # The application had no opportunity to comment.
         return ""
-    lines = findings.lines
+    lines = drop_aborted_connections(findings.lines)
     if findings.is_silent and not findings.has_failed:  # The application may only be slow.
         return find_grave_line(lines)
     if findings.responds and minimum is Grade.DECISIVE:
         lines = [line for line in lines if ", client: " not in line]
+    if findings.hangs:
+        lines = list(filter(_may_explain_hang, lines))
     return find_decisive_line(lines, is_start=findings.is_start, minimum=minimum)
 
 

@@ -22,7 +22,13 @@ from agent.core.ids import Tag
 from agent.core.messages import shorten_reason
 from agent.runtime.view import ClusterView
 from agent.services.diagnosis import logs
-from agent.services.diagnosis.findings import NO_SPACE, READ_ONLY, Filesystem, Findings
+from agent.services.diagnosis.findings import (
+    NO_SPACE,
+    READ_ONLY,
+    Filesystem,
+    Findings,
+    drop_aborted_connections,
+)
 from agent.services.space.gauge import Gauge
 from agent.system import procfs
 from agent.system.blocking import BlockingRunner
@@ -101,7 +107,7 @@ class Investigator:
         subject = Subject(tag=tag, period=period, traces=traces, dependencies=(), storages={})
         findings = Findings(detail="", is_start=False)
         await _run_steps(subject, [self._read_logs(subject, findings)])
-        lines = [line for line in findings.lines if line.strip()]
+        lines = [line for line in drop_aborted_connections(findings.lines) if line.strip()]
         return shorten_reason(find_decisive_line(lines) or strip_prefix("".join(lines[-1:])))
 
     async def _read_logs(self, subject: Subject, findings: Findings) -> None:

@@ -310,6 +310,7 @@ class DiagnosisMonitor:
             is_outranked = result is not None and result.action in _STARTS and monitor.awaited_time < started
             if problem.is_response or not is_outranked:
                 findings.answer = f"{target}: {self._redact(problem.why)}"
+                findings.hangs = monitor.probe.symptom is Symptom.HUNG
             findings.responds = problem.is_response
         return findings
 
