@@ -44,6 +44,7 @@ from recovery_kits.linux.script_checks import script_findings
 _HEALTHY_STATUSES = range(200, 400)
 _LOOPBACK = frozenset({"127.0.0.1", "::1"})
 _DISK_TIMEOUT_S = 2.0
+_CLOSE_WATCH_S = 0.5  # An access log that could pass for progress has many requests in this time.
 _CERTIFICATE_EXPIRED = 10  # OpenSSL's X509_V_ERR_CERT_HAS_EXPIRED.
 
 
@@ -131,7 +132,14 @@ class Probe:
 
     async def hangs_beside_answers(self) -> bool:
         """Return whether the last HTTP request has timed out, although the port answers other clients."""
-        return self.symptom is Symptom.HUNG and await self._others.were_answered(MAX_SILENCE_S)
+        if self.symptom is not Symptom.HUNG:
+            return False
+        # A client that closes first is seen only as it closes, when the check may have no request open.
+        with self._others.own_request():
+            if await self._others.were_answered(MAX_SILENCE_S):
+                return True
+            await asyncio.sleep(_CLOSE_WATCH_S)
+            return await self._others.were_answered(MAX_SILENCE_S)
 
     def is_same_check(self, other: Probe) -> bool:
         """Return whether another probe of this resource has the same configuration."""

@@ -5,9 +5,11 @@ import socket
 
 import pytest
 
+from agent.config.schema.health_check import HealthCheckTable
 from agent.config.toml.host_port import HostPort
 from agent.executor import other_clients
 from agent.executor.other_clients import OtherClients
+from agent.executor.probe import Probe
 from tests.support.waiting import on_loop
 
 
@@ -52,3 +54,21 @@ async def test_handshake_with_the_check_itself_does_not_count(server):
         assert await others.were_answered(50)
         others.ignore(client.getsockname())
         assert not await others.were_answered(50)
+
+
+@pytest.mark.parametrize("answer", [b"answer", b""])
+@on_loop
+async def test_hung_check_with_own_timeout_sees_clients_that_close_first(server, answer):
+    async def serve_clients():
+        while True:
+            serve_client_that_closes_first(server, answer)
+            await asyncio.sleep(0.02)
+
+    probe = Probe(HealthCheckTable(port=server.getsockname()[1], path="/", timeout_ms=100), tools=None)
+    await probe.run()
+    server.accept()[0].close()
+    clients = asyncio.create_task(serve_clients())
+    try:
+        assert any([await probe.hangs_beside_answers() for _ in range(3)]) == bool(answer)
+    finally:
+        clients.cancel()
