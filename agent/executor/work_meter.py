@@ -11,6 +11,7 @@ from typing import NamedTuple
 import psutil
 
 from agent.system import procfs
+from recovery_kits.linux.sent_bytes import read_sent_bytes
 from recovery_kits.sdk.workload import Workload
 
 MIN_FLUSHED_PAGES = 256  # Fewer between two samples may be only the host's logs.
@@ -22,7 +23,7 @@ class Work(NamedTuple):
     cpu_ns: int = 0
     disk_bytes: int = 0
     awaits_disk: bool = False  # Whether a thread waits for a working disk. A long fsync advances no counter.
-    written_bytes: int = 0  # The output of write calls, also to a tmpfs, a pipe or a socket.
+    written_bytes: int = 0  # The output, also to a tmpfs, a pipe or a TCP connection.
     is_blocked: bool = False  # Whether a thread waits for a disk, even for one that completes nothing.
 
 
@@ -32,6 +33,7 @@ class WorkMeter:
     def __init__(self) -> None:
         self._previous: dict[int, Work] | None = None
         self._flushed_pages = 0
+        self._sent_bytes: dict[int, int] | None = None  # by the inode of each TCP socket
 
     def measure(self, workload: Workload) -> Work:
         """Return the work since the previous call, without stop commands' CPU time and output. May block."""
@@ -52,8 +54,20 @@ class WorkMeter:
             if pid not in commands:
                 cpu_ns += max(0, work.cpu_ns - before.cpu_ns)
                 written_bytes += max(0, work.written_bytes - before.written_bytes)
+        # Both counters include what a process has sent with write(2).
+        written_bytes = max(written_bytes, self._measure_sent(current.keys() - commands))
         is_blocked = any(work.awaits_disk for work in current.values())
         return Work(cpu_ns, disk_bytes, is_flushing and is_blocked, written_bytes, is_blocked)
+
+    def _measure_sent(self, pids: Collection[int]) -> int:
+        """Return how much the processes have sent on their open TCP connections since the previous call."""
+        try:
+            current = read_sent_bytes(pids)
+        except OSError:  # The previous counters remain the baseline.
+            return 0
+        previous = current if self._sent_bytes is None else self._sent_bytes
+        self._sent_bytes = current
+        return sum(max(0, count - previous.get(inode, 0)) for inode, count in current.items())
 
 
 def _read_counters(pid: int) -> Work | None:

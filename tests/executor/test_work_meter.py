@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import socket
 import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 from agent.executor.work_meter import Work, WorkMeter
@@ -29,3 +31,25 @@ def test_child_of_any_thread_belongs_to_the_stop_command() -> None:
             child.stdin.write(b"x")
             assert child.stdout.read(1) == b"x"
         assert meter.measure(workload).cpu_ns == 0
+
+
+def test_data_sent_over_tcp_counts_as_output_of_its_own_process() -> None:
+    script = "import socket; s = socket.socket(fileno=0); s.recv(1); s.sendall(bytes(9000)); s.recv(1)"
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        socket.create_connection(listener.getsockname(), 30) as peer,
+        listener.accept()[0] as connection,
+        subprocess.Popen([sys.executable, "-IS", "-c", script], stdin=connection) as child,
+        peer.makefile("rb") as reader,
+    ):
+        try:
+            meter = WorkMeter()
+            workload = Workload([child.pid])
+            meter.measure(workload)
+            peer.sendall(b"1")
+            assert len(reader.read(9000)) == 9000
+            peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)  # Only acknowledged data counts.
+            assert meter.measure(workload).written_bytes == 9000
+            assert meter.measure(workload).written_bytes == 0
+        finally:
+            child.kill()

@@ -36,6 +36,7 @@ STOPS = {
     "saving": slow.saving_redis(6001),
     "stuck": slow.stuck_redis(6002),
     "stuck-with-timeout": slow.stuck_redis(6003, f"TimeoutStopSec={slow.WORK_S}"),
+    "uploading": slow.worker(9001, 1_000),
     "heartbeats": slow.worker(9002, 8),
 }
 
@@ -117,6 +118,9 @@ class TestPlannedStop:
     def test_slow_save_to_local_disk_finishes(self, stops: Results) -> None:
         stops.assert_finished_late("saving")
         assert f"{slow.KEYS} keys read" in stops.box.run("redis-check-rdb", "/var/lib/redis/6001/dump.rdb")
+
+    def test_slow_upload_finishes(self, stops: Results) -> None:
+        stops.assert_finished_late("uploading")
 
     @pytest.mark.parametrize("name", ["stuck", "heartbeats"])
     def test_idle_unit_gets_default_timeout(self, stops: Results, name: str) -> None:
