@@ -311,7 +311,10 @@ class ActionRunner:
         if isinstance(kit, ShowsWorkload) and self._overtime.may_prolong(tag):
             monitor = self._monitor_of(tag)
             signs = (partial(_limits_start, monitor), partial(_serves_only_others, monitor))
-            watch = asyncio.create_task(self._overtime.watch(tag, kit, *signs), name=f"progress of {tag}")
+            watching = self._overtime.watch(
+                tag, kit, *signs, may_be_loading=partial(_may_be_loading, monitor)
+            )
+            watch = asyncio.create_task(watching, name=f"progress of {tag}")
         try:
             while (left_s := self._time_left_s(running, clock())) > 0:
                 done, _ = await asyncio.wait(futures, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
@@ -425,7 +428,13 @@ class ActionRunner:
 
 def _limits_start(monitor: HealthMonitor | None) -> bool:
     """Return whether a start waits for a health check that has its own timeout or gets error responses."""
-    return monitor is not None and monitor.is_awaited and not monitor.probe.may_prolong_start
+    is_limited = monitor is not None and monitor.is_awaited and not monitor.probe.may_prolong_start
+    return is_limited and not _may_be_loading(monitor)
+
+
+def _may_be_loading(monitor: HealthMonitor | None) -> bool:
+    """Return whether a start waits for a health check whose status 503 may mean that data is being loaded."""
+    return monitor is not None and monitor.is_awaited and monitor.probe.may_be_loading
 
 
 async def _serves_only_others(monitor: HealthMonitor | None) -> bool:

@@ -9,6 +9,7 @@ Invariants:
 - For a stop, any activity of the application is enough, because killing it loses data. The exception is the
   timer of an idle unit that has neither a stop timeout nor storage that moves.
 - The disk I/O of a recovered server that answers clients, but not its check, is only its access log.
+- An application that answers 503 must read far more than it writes, because it may be serving other pages.
 - An action without progress times out exactly as it would without this module.
 """
 
@@ -44,6 +45,7 @@ MIN_DISK_BYTES = 1 << 20  # Less than this in half of a timeout may be only the 
 # An idle process stays below both limits with its timers and the wake-ups of its threads.
 MIN_CPU_SHARE = 0.02
 MIN_WRITTEN_BYTES = 4_096
+MIN_LOAD_RATIO = 10  # An application that loads reads this many bytes from disk for each one that it writes.
 _STARTS = frozenset({Action.RESTORE, Action.RECOVER})
 
 
@@ -72,11 +74,16 @@ class ProgressWatch:
         self._written_bytes = 0  # The output since it last counted as progress.
         self._meter = WorkMeter()
         self._disk_bytes = 0  # The disk I/O since the last sign of progress.
+        self._loaded_bytes = 0  # The reads since then that the application's output does not explain.
 
-    async def has_progressed(self, kit: ShowsWorkload, *, ignores_disk: bool = False) -> bool:
-        """Take a sample, and return whether it shows progress."""
+    async def has_progressed(
+        self, kit: ShowsWorkload, *, ignores_disk: bool = False, needs_loading: bool = False
+    ) -> bool:
+        """Take a sample, and return whether it shows progress. With `needs_loading`, only reads can."""
         workload = await kit.find_workload(self._action)
         work = await asyncio.to_thread(self._meter.measure, workload)
+        if needs_loading:
+            return self._has_loaded(work)
         is_idle = self._is_idle(work) and self._ignores_timers and workload.lacks_stop_timeout
         self._disk_bytes += 0 if ignores_disk else work.disk_bytes
         if self._disk_bytes >= MIN_DISK_BYTES:
@@ -85,6 +92,14 @@ class ProgressWatch:
         is_stop = self._action in REMOVALS
         is_active = work.awaits_disk or (work.cpu_ns > 0 and not is_idle)
         return workload.has_requested_time or (is_stop and is_active)
+
+    def _has_loaded(self, work: Work) -> bool:
+        """Return whether the application has read enough data that it has not passed on to its clients."""
+        self._loaded_bytes += work.read_bytes - MIN_LOAD_RATIO * work.written_bytes
+        if self._loaded_bytes < MIN_DISK_BYTES:
+            return False
+        self._loaded_bytes = 0
+        return True
 
     def _is_idle(self, work: Work) -> bool:
         """Return whether a sample shows neither writes, nor a wait for a disk, nor appreciable CPU time."""
@@ -219,10 +234,13 @@ class Overtime(PlannedStops):
         kit: ShowsWorkload,
         is_exempt: Callable[[], bool],
         serves_only_others: Callable[[], Awaitable[bool]] = _serves_nobody,
+        *,
+        may_be_loading: Callable[[], bool] = lambda: False,
     ) -> None:
         """Grant time for the progress of a resource's action, except while `is_exempt`, until cancelled.
 
         `serves_only_others` returns whether the application answers clients while its health check hangs.
+        `may_be_loading` returns whether only the loading of data counts as progress.
         """
         action = self._actions[tag]
         request = action.request
@@ -236,7 +254,10 @@ class Overtime(PlannedStops):
             await asyncio.sleep(timeout_s / 2)
             while True:
                 is_only_logging = request.action is Action.RECOVER and await serves_only_others()
-                if await progress.has_progressed(kit, ignores_disk=is_only_logging) and not is_exempt():
+                has_progressed = await progress.has_progressed(
+                    kit, ignores_disk=is_only_logging, needs_loading=may_be_loading()
+                )
+                if has_progressed and not is_exempt():
                     action.granted_until_s = min(clock() + timeout_s / 2, latest_s)
                 await asyncio.sleep(timeout_s / SAMPLES_PER_TIMEOUT)
 

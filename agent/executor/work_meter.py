@@ -25,6 +25,7 @@ class Work(NamedTuple):
     awaits_disk: bool = False  # Whether a thread waits for a working disk. A long fsync advances no counter.
     written_bytes: int = 0  # The output, also to a tmpfs, a pipe or a TCP connection.
     is_blocked: bool = False  # Whether a thread waits for a disk, even for one that completes nothing.
+    read_bytes: int = 0  # The part of `disk_bytes` that was read.
 
 
 class WorkMeter:
@@ -48,16 +49,18 @@ class WorkMeter:
         self._previous = current
         cpu_ns = disk_bytes = 0
         written_bytes = 0
+        read_bytes = 0
         for pid, work in current.items():
             before = previous.get(pid, Work())
             disk_bytes += max(0, work.disk_bytes - before.disk_bytes)
+            read_bytes += max(0, work.read_bytes - before.read_bytes)
             if pid not in commands:
                 cpu_ns += max(0, work.cpu_ns - before.cpu_ns)
                 written_bytes += max(0, work.written_bytes - before.written_bytes)
         # Both counters include what a process has sent with write(2).
         written_bytes = max(written_bytes, self._measure_sent(current.keys() - commands))
         is_blocked = any(work.awaits_disk for work in current.values())
-        return Work(cpu_ns, disk_bytes, is_flushing and is_blocked, written_bytes, is_blocked)
+        return Work(cpu_ns, disk_bytes, is_flushing and is_blocked, written_bytes, is_blocked, read_bytes)
 
     def _measure_sent(self, pids: Collection[int]) -> int:
         """Return how much the processes have sent on their open TCP connections since the previous call."""
@@ -81,8 +84,9 @@ def _read_counters(pid: int) -> Work | None:
         fields = procfs.read_fields(pid, "io")
     except OSError:
         return Work(cpu_ns)
-    disk_bytes = int(fields["read_bytes"]) + int(fields["write_bytes"])
-    return Work(cpu_ns, disk_bytes, _is_blocked(pid), int(fields["wchar"]))
+    read_bytes = int(fields["read_bytes"])
+    disk_bytes = read_bytes + int(fields["write_bytes"])
+    return Work(cpu_ns, disk_bytes, _is_blocked(pid), int(fields["wchar"]), read_bytes=read_bytes)
 
 
 def _is_blocked(pid: int) -> bool:

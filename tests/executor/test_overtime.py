@@ -35,7 +35,7 @@ LOSS = "planned work had to kill app-db, so data that it had not saved may be lo
 def application(monkeypatch):
     """Return the rates at which the application works, and the duration of its next start."""
     application = SimpleNamespace(cpu_ns=1, disk_bytes=0, requests_time=False, start_s=0)
-    vars(application).update(written_bytes=0, is_blocked=False, lacks_stop_timeout=True)
+    vars(application).update(written_bytes=0, read_bytes=0, is_blocked=False, lacks_stop_timeout=True)
 
     class ObservedKit(VirtualKit, ShowsWorkload, LeavesTraces):
         brings = ()
@@ -59,7 +59,10 @@ def application(monkeypatch):
         seconds = int(time.monotonic())
         rates = (application.cpu_ns, application.disk_bytes)
         written_bytes = seconds * application.written_bytes
-        return Work(*(seconds * rate for rate in rates), application.is_blocked, written_bytes)
+        read_bytes = seconds * application.read_bytes
+        return Work(
+            *(seconds * rate for rate in rates), application.is_blocked, written_bytes, read_bytes=read_bytes
+        )
 
     def core_limits(table, original=ResourceTable.core_limits):
         return replace(original(table), remove_ms=12_000, restore_ms=30_000, recover_ms=30_000)
@@ -336,4 +339,37 @@ def test_disk_io_prolongs_recovery_unless_only_the_check_hangs(
     vars(application).update(disk_bytes=1 << 20, requests_time=requests_time)
     monkeypatch.setattr(Probe, "attempt", attempt)
     monkeypatch.setattr(OtherClients, "were_answered", were_answered)
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(
+    ("defaults", "symptom", "behaviour", "setting", "is_prolonged"),
+    [
+        pytest.param("0.7", Symptom.UNAVAILABLE, {}, "", True, id="loading"),
+        pytest.param("0.7", Symptom.UNAVAILABLE, {"read_bytes": 0}, "", False, id="access-log"),
+        pytest.param("0.7", Symptom.UNAVAILABLE, {"written_bytes": 1 << 18}, "", False, id="serving-files"),
+        pytest.param("0.7", Symptom.UNAVAILABLE, {}, ', start_timeout = "40s"', False, id="start-timeout"),
+        pytest.param("0.7", Symptom.GATEWAY, {}, "", False, id="other-status"),
+        pytest.param("0.6", Symptom.UNAVAILABLE, {}, "", False, id="older-defaults"),
+    ],
+)
+def test_only_loading_prolongs_start_that_answers_503(
+    monkeypatch, application, *, defaults, symptom, behaviour, setting, is_prolonged
+) -> None:
+    async def attempt(probe):
+        probe.symptom = symptom
+        return Check.failed("unavailable") if probe._tools.node == "b" else Check.ok()
+
+    async def scenario(cluster):
+        header = "[hierarchy.app]\n"
+        text = cluster_toml().replace(header, f'{header}defaults = "{defaults}"\n')
+        await cluster.start(f"{text}health-check = {{ port = 80{setting} }}")
+        await cluster["a"].kage("switchover", "--no-wait")
+        await asyncio.sleep(60)
+        assert cluster.hosts_running("app-db") == ["b" if is_prolonged else "a"]
+        assert bool(cluster["b"].notices("action-prolonged")) == is_prolonged
+
+    rates = {"disk_bytes": 2 << 20, "read_bytes": 1 << 20, "written_bytes": 10_000}
+    vars(application).update(rates | behaviour)
+    monkeypatch.setattr(Probe, "attempt", attempt)
     simulate(scenario)

@@ -26,6 +26,8 @@ RECOVERIES = {
     "database": slow.crashed_postgresql("main", 5432),
     "notifying-cache": slow.loading_redis(6001),
     "checked-cache": slow.loading_redis(6002, "Type=exec"),
+    "loading": slow.search(8001),
+    "older-loading": slow.search(8002),
     "unavailable": slow.search(8003, is_broken=True),
     "unavailable-files": slow.nginx(8004, "return 503"),
     "hung": slow.hung_nginx(8005),
@@ -104,6 +106,13 @@ class TestRecovery:
         recoveries.assert_finished_late(name)
         assert "LOADING" in recoveries.box.path(f"/run/answers-{port}").read_text()
         assert recoveries.box.run("redis-cli", "-p", str(port), "dbsize") == str(slow.KEYS)
+
+    def test_application_that_answers_503_while_it_loads_finishes(self, recoveries: Results) -> None:
+        recoveries.assert_finished_late("loading")
+        assert '"GET /image HTTP/1.1" 503' in recoveries.box.path("/mnt/disk/access-8001.log").read_text()
+
+    def test_503_keeps_its_timeout_with_older_defaults(self, recoveries: Results) -> None:
+        recoveries.assert_timed_out_on_time("older-loading")
 
     @pytest.mark.parametrize(
         ("name", "port"),
