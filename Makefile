@@ -104,7 +104,7 @@ test-python: python ## Run `make test demo`, or ONLY some tests, on the last com
 	cd "$(OTHER)/clone" && ../bin/python requirements/prepare.py lint test && \
 		$(if $(ONLY),$(BY_TEST) -m "quick or slow" $(ONLY),$(MAKE) test demo)
 
-test-long: lab lab-database lab-mariadb lab-wordpress lab-mediawiki lab-selinux mysql postgresql setup-test+slow ## Run or resume the long tests before a release (select with SLICE="nfs kits")
+test-long: lab lab-database lab-mariadb lab-wordpress lab-mediawiki lab-selinux lab-stock mysql postgresql setup-test+slow ## Run or resume the long tests before a release (select with SLICE="nfs kits")
 	$(PYTHON) -m tests.cluster.servers
 	$(PYTHON) -m tests.long $(SLICE) $(ARGS)
 
@@ -130,6 +130,9 @@ lab-mediawiki: lab # Build the image of the guests that have MediaWiki installed
 
 lab-selinux: lab-database # Build the image of the guests that enforce SELinux.
 	$(PYTHON) -m tests.lab.selinux_image
+
+lab-stock: lab setup-stock # Build Debian's images for EC2, with their own kernels and cloud-init.
+	$(PYTHON) -m tests.lab.stock_image
 
 providers: ## Fetch both major versions of Terraform's AWS provider (2 GB)
 	for major in 5 6; do \

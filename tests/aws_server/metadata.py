@@ -5,6 +5,7 @@ credentials.
 from __future__ import annotations
 
 import json
+import re
 import secrets
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -17,6 +18,7 @@ MAX_TOKEN_TTL_S = 21_600
 # it.
 DETACHED_MAC = "0a:00:00:00:00:0f"
 ROLE_PATH = "/latest/meta-data/iam/security-credentials"
+_DATED_VERSION = re.compile(r"^/\d{4}-\d\d-\d\d")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,6 +35,7 @@ class Profile:
     # Additional content, by path below meta-data/.
     announced: Mapping[str, str] = field(default_factory=dict)
     credentials: Mapping[str, str] | None = None  # In IMDS format: AccessKeyId, SecretAccessKey, …
+    user_data: bytes = b""
 
     def pages(self) -> dict[str, str]:
         """Return the response body for each metadata path. The paths have no trailing slash."""
@@ -51,6 +54,18 @@ class Profile:
         if self.credentials is not None:
             pages |= {ROLE_PATH: self.role, f"{ROLE_PATH}/{self.role}": json.dumps(dict(self.credentials))}
         return pages
+
+    def read(self, path: str) -> bytes | None:
+        """Return a page or the listing of a directory, in any version of the API, or None if it is absent."""
+        path = _DATED_VERSION.sub("/latest", path.rstrip("/"))
+        if path == "/latest/user-data":
+            return self.user_data or None
+        pages = self.pages()
+        if path in pages:
+            return pages[path].encode()
+        below = (page.removeprefix(f"{path}/") for page in pages if page.startswith(f"{path}/"))
+        entries = {"".join(page.partition("/")[:2]) for page in below}
+        return "\n".join(sorted(entry for entry in entries if f"{entry}/" not in entries)).encode() or None
 
 
 class MetadataServer(Listener):
@@ -77,8 +92,8 @@ class MetadataServer(Listener):
             return reply(start, 401, b"")
         if environ["PATH_INFO"].startswith(self.failing_prefix):
             return reply(start, 503, b"")
-        page = self.profile.pages().get(environ["PATH_INFO"].rstrip("/"))
-        return reply(start, 404, b"") if page is None else reply(start, 200, page.encode())
+        page = self.profile.read(environ["PATH_INFO"])
+        return reply(start, 404, b"") if page is None else reply(start, 200, page)
 
     def _issue_token(self, environ: Environ, start: StartResponse) -> Iterable[bytes]:
         ttl = environ.get("HTTP_X_AWS_EC2_METADATA_TOKEN_TTL_SECONDS", "")

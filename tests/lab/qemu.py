@@ -79,15 +79,19 @@ def qemu_argv(
     )
 
 
-def _kernel_options(name: str) -> str:
+def emulation_options() -> str:
+    """Return the kernel options that keep an emulated guest fast, and its clock right."""
     quick = "quiet mitigations=off nokaslr random.trust_cpu=on cryptomgr.notests"
     clock = f"tsc=reliable tsc_early_khz={tsc.khz()}"
     # Otherwise the kernel mistakes an overloaded host for a broken timer and panics.
     no_timer_check = "no_timer_check"
     # Without ASLR, QEMU translates each shared library once instead of once per process.
     no_aslr = "norandmaps"
-    lab = f"lab.name={name} lab.project={PROJECT}"
-    return f"console=ttyS0 panic=1 {quick} {clock} {no_aslr} {no_timer_check} {lab}"
+    return f"{quick} {clock} {no_aslr} {no_timer_check}"
+
+
+def _kernel_options(name: str) -> str:
+    return f"console=ttyS0 panic=1 {emulation_options()} lab.name={name} lab.project={PROJECT}"
 
 
 def _card(card: Card) -> tuple[str, ...]:
@@ -121,18 +125,19 @@ class Monitor:
         self._socket.settimeout(MONITOR_TIMEOUT_S)
         self._lines = self._socket.makefile("rb")
         self._lines.readline()  # Skip the greeting.
-        self._execute("qmp_capabilities")
+        self.execute("qmp_capabilities")
 
     def set_link(self, device: str, *, up: bool) -> None:
         """Set the link of a guest's network card up or down."""
-        self._execute("set_link", name=f"card-{device}", up=up)
+        self.execute("set_link", name=f"card-{device}", up=up)
 
     def close(self) -> None:
         """Close the connection to QEMU's monitor."""
         self._lines.close()
         self._socket.close()
 
-    def _execute(self, command: str, **arguments: Any) -> None:
+    def execute(self, command: str, **arguments: Any) -> None:
+        """Run a command, and wait for its response."""
         self._socket.sendall(json.dumps({"execute": command, "arguments": arguments}).encode())
         while line := self._lines.readline():
             response = json.loads(line)

@@ -27,7 +27,7 @@ from werkzeug.serving import WSGIRequestHandler, make_server
 from tests.aws_server import REGION, AwsServer, Control, World, iam, new_account
 from tests.aws_server.api_behavior import SETUP_KEY
 from tests.aws_server.app import AwsApp
-from tests.aws_server.metadata import MetadataServer
+from tests.aws_server.metadata import MetadataServer, Profile
 from tests.aws_server.world import with_instance
 from tests.machines.machine import Machine, Process, wait_until
 from tests.machines.network import METADATA_ADDRESS
@@ -86,6 +86,10 @@ class Cloud(Control):
         `World`.
         """
         return msgspec.convert(self._request("launch", [node, addresses]), World)
+
+    def change_metadata(self, node: str, **fields: object) -> None:
+        """Replace fields of the `Profile` that the node's IMDS serves."""
+        self._request("metadata", [node, msgspec.to_builtins(fields)])
 
     def reset_resources(self) -> None:
         """Reset all AWS resources to their initial state. No earlier API call takes effect afterwards."""
@@ -226,6 +230,13 @@ class _AwsResources:
         self._metadata[node].profile = profile
         return json.loads(self.world.to_json())
 
+    def handle_metadata(self, body: bytes) -> object:
+        """Handle `/_test/metadata`. The JSON body holds a node name and new fields of its profile."""
+        node, fields = json.loads(body)
+        server = self._metadata[node]
+        server.profile = msgspec.convert(msgspec.to_builtins(server.profile) | fields, Profile)
+        return {}
+
     def handle_world(self, body: bytes) -> object:
         """Handle `/_test/world`: adopt the `World` in the body, if there is one, and return the current
         `World`.
@@ -280,6 +291,7 @@ def main() -> None:
         app._controls["/_test/world"] = resources.handle_world
         app._controls["/_test/call"] = resources.handle_call
         app._controls["/_test/launch"] = resources.handle_launch
+        app._controls["/_test/metadata"] = resources.handle_metadata
         app._controls["/_test/renew"] = lambda _body: _reset(resources, router)
         app._controls["/_test/router"] = lambda _body: _start_routing(app, router)
         app._controls["/_test/routes"] = lambda _body: route_targets(resources.world)
