@@ -10,6 +10,7 @@ from pathlib import Path
 
 from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView
+from recovery_kits.mirror.boot_assembly import PLACEHOLDER
 from tests.lab.cluster import GuestClient
 from tests.lab.instances import DISK, Instances
 from tests.lab.lab import NODES
@@ -23,7 +24,7 @@ DISK_MB = 48
 PAUSE_S = 0.05  # Pause between two records.
 INSTALL = f"""
 dpkg --force-unsafe-io --install /root/kagemusha.deb
-echo 'AUTO -all' >>/etc/mdadm/mdadm.conf
+printf '%s\\n' 'AUTO -all' '{PLACEHOLDER}' >>/etc/mdadm/mdadm.conf
 sed -i 's/^AUTOCHECK=.*/AUTOCHECK=false/' /etc/default/mdadm
 systemctl disable --now mdcheck_start.timer mdcheck_continue.timer
 mkdir -p /mnt/data

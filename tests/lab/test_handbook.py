@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from agent.cli.guided.restore.account import device_link
+from recovery_kits.mirror.boot_assembly import PLACEHOLDER
 from tests.lab import image
 from tests.lab.cluster import GuestClient
 from tests.lab.handbook_cluster import HandbookCluster
@@ -36,7 +37,7 @@ TAG = "postgresql-mirror"
 VOLUME_MB = 320  # xfs needs at least 300 MB.
 GROWTH_MB = 40
 ADDRESS_OFFSET = 40  # The page's new host has the address 10.0.6.44.
-PREPARE_MDADM = "echo 'AUTO -all' >>/etc/mdadm/mdadm.conf"
+PREPARE_MDADM = f"printf '%s\\n' 'AUTO -all' '{PLACEHOLDER}' >>/etc/mdadm/mdadm.conf"
 
 
 def documented(page: str, start: str) -> str:
