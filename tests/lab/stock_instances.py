@@ -28,7 +28,7 @@ from tests.machines.network import METADATA_ADDRESS, Device, Network
 from tests.machines.reference import CLIENTS, KAGE, VIRTUAL_ADDRESS, environment
 from tests.support.logs import tails
 
-TIMEOUT_S = 1_200.0  # The slowest command, which installs PostgreSQL, takes a third of this on an idle host.
+TIMEOUT_S = 2_400.0  # The slowest command, `kage protect` with its test, takes a third of this.
 MTU = 9001
 DATA_DEVICES = ("/dev/sdf", "/dev/sdg")
 REPOSITORY_PORT = 8080
@@ -37,6 +37,8 @@ STAND_INS = {
     "/etc/apt/lab.list": f"deb [trusted=yes] {REPOSITORY_URL}/debian ./\n",
     "/etc/apt/apt.conf.d/90lab": 'Dir::Etc::sourcelist "lab.list";\nDir::Etc::sourceparts "-";\n',
     "/etc/systemd/system.conf.d/aws.conf": f"[Manager]\nDefaultEnvironment=AWS_ENDPOINT_URL={cloud.URL}\n",
+    # cloud-init reacts only to a new interface that has one of EC2's drivers.
+    "/etc/udev/rules.d/85-lab.rules": 'ENV{ID_NET_DRIVER}=="virtio_net", ENV{ID_NET_DRIVER}="ena"\n',
     "/etc/sudoers.d/lab": 'Defaults env_keep += "AWS_ENDPOINT_URL"\n',
 }
 # Sends a node's requests for IMDS to its own server in the VPC's namespace.

@@ -7,6 +7,7 @@ hosts that the previous one has left. No setting of the product is changed.
 from __future__ import annotations
 
 import re
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -22,6 +23,7 @@ from tests.lab.stock_image import IMAGES
 from tests.lab.stock_instances import REPOSITORY_URL, StockInstances
 from tests.lab.stock_operator import CONSENT, Operator
 from tests.lab.stock_package import build_package
+from tests.lab.test_quickstart import CLIENT
 from tests.machines.machine import PROJECT
 from tests.support.logs import LOGS
 
@@ -104,11 +106,8 @@ def test_instance_has_the_names_that_ec2_gives(operator: Operator) -> None:
     assert "-cloud-amd64" in operator.type("db-01", "uname -r; cloud-init --version; systemctl --version")
 
 
-def test_quick_start_serves_client_after_power_cut(operator: Operator) -> None:
-    lab = operator.lab
-    create, start, install, init, aws_setup, join, protect, status, request, cut, timeline, again = steps(
-        QUICK_START
-    )
+def test_quick_start_forms_cluster(operator: Operator) -> None:
+    create, start, install, init, aws_setup, join, *_ = steps(QUICK_START)
     (rename,) = re.findall(r"(?m)^hostnamectl .*", INSTALLATION)
     for node in NODES:
         operator.type(node, rename.replace("db-01", node))
@@ -116,7 +115,13 @@ def test_quick_start_serves_client_after_power_cut(operator: Operator) -> None:
         operator.follow(step, user=USER)
     (invitation,) = re.findall(r"(?m)^Invitation: (.+)$", operator.follow(init, user=USER))
     operator.follow(aws_setup)
-    operator.type(*join.nodes, join.text, user=USER, answers={**CONSENT, " printed: ": invitation})
+    output = operator.type(*join.nodes, join.text, user=USER, answers={**CONSENT, " printed: ": invitation})
+    assert "This host has joined the cluster shop." in output
+
+
+def test_quick_start_serves_client_after_power_cut(operator: Operator) -> None:
+    lab = operator.lab
+    *_, protect, status, request, cut, timeline, again = steps(QUICK_START)
     # The page declines the test, because its power cut follows.
     answers = {r"Test it now.*\] ": "n", **CONSENT}
     output = operator.type(*protect.nodes, protect.text, user=USER, answers=answers)
@@ -175,6 +180,7 @@ def test_rebuilt_initramfs_leaves_the_mirror_to_the_agent_at_each_reboot(operato
 
 def test_second_interface_does_not_disturb_the_service(operator: Operator) -> None:
     owner = operator.wait_protected()
+    pings = operator.lab.vpc.spawn(sys.executable, "-c", CLIENT, log="pings.log")
     with operator.uploading() as failures:
         for node, guest in operator.lab.guests.items():
             operator.lab.attach_second_interface(node)
@@ -182,7 +188,13 @@ def test_second_interface_does_not_disturb_the_service(operator: Operator) -> No
         time.sleep(HOTPLUG_S)
         for guest in operator.lab.guests.values():
             guest.shell("while pgrep --full 'hotplug-hoo[k]'; do sleep 5; done", 600)
-    operator.follow(Step(NODES, "ip -brief address; ip route; ip rule"))
+    pings.stop()
+    print(pings.log.read_text(), flush=True)
+    network = operator.type(
+        owner, "ip -brief address; ip route; ip rule; journalctl -u kagemusha -n 20 | cat"
+    )
+    # Debian 12's cloud-init ignores the new interface. That of Debian 13 reconfigures the whole network.
+    assert bool(re.search(r"(?m)^ens6 +UP +10\.", network)) == (operator.lab.stock.release != "12")
     assert failures == []
     assert operator.wait_protected() == owner
 
