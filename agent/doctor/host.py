@@ -168,8 +168,8 @@ def check_clock(host: Host) -> Iterator[DoctorVerdict]:
     else:
         yield problem(
             "the system clock of this host is not synchronised with a time server",
-            "run `systemctl enable --now chronyd` (chrony on Debian); on EC2, use the time server "
-            "169.254.169.123",
+            "run `timedatectl set-ntp true`, which needs chrony or systemd-timesyncd, and let the host reach "
+            "its time server; on EC2, use 169.254.169.123",
         )
 
 
