@@ -10,6 +10,7 @@ import re
 import sys
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
@@ -47,6 +48,7 @@ systemctl enable --no-reload mdstat-initramfs mdstat-system
 """
 AS_IN_RELEASE_0_6 = "sed -i '/^ARRAY <ignore>/d' /etc/mdadm/mdadm.conf; ! grep ^ARRAY /etc/mdadm/mdadm.conf"
 CREATE_OWN_ARRAY = "mdadm --create /dev/md/own --run --level 1 --force --raid-devices 1 /dev/sdg"
+DOCTOR = "kage doctor | cat"  # The command itself fails, because the lab has no time server.
 NOTE = "mdadm takes the mirror's disk"
 HOTPLUG_S = 60.0  # cloud-init applies the network configuration repeatedly, for about half of this time.
 
@@ -90,11 +92,6 @@ def reboot(operator: Operator, *nodes: str) -> str:
         operator.lab.shut_down(*nodes)
         operator.lab.start(*nodes)
         return operator.wait_protected()
-
-
-def run_doctor(operator: Operator, node: str) -> str:
-    """Return the report of `kage doctor`, which fails because the tutorials leave some advice open."""
-    return operator.type(node, "kage doctor | cat")
 
 
 def test_instance_has_the_names_that_ec2_gives(operator: Operator) -> None:
@@ -210,16 +207,20 @@ def test_initramfs_takes_the_mirror_with_the_settings_of_release_0_6(operator: O
 
 
 def test_command_of_the_doctors_note_frees_the_mirror_and_keeps_the_hosts_array(operator: Operator) -> None:
-    for node in NODES:
-        (command,) = re.findall(rf"{NOTE}.*\n?.*?\brun (.*)", run_doctor(operator, node))
+    def follow_note(node: str) -> None:
+        (command,) = re.findall(rf"(?m)^note: .*{NOTE}.*?: run (.*)", operator.type(node, DOCTOR))
         operator.type(node, command)
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(follow_note, NODES))
     reboot(operator, *NODES)
     for stage in ("initramfs", "system"):
         assert list_held_disks(operator, "db-01", stage) == {"sdg"}
         assert list_held_disks(operator, "db-02", stage) == set()
     assert "State : clean" in operator.type("db-01", "mdadm --detail /dev/md/own")
-    for node in NODES:
-        assert NOTE not in run_doctor(operator, node)
+    report = operator.follow(Step(NODES, DOCTOR))
+    assert report.count("`kage check` found no problems") == len(NODES)
+    assert NOTE not in report
 
 
 def test_tutorial_removes_kagemusha_and_keeps_every_upload(operator: Operator) -> None:
