@@ -1,83 +1,116 @@
-"""Measure the switchover of PostgreSQL on a default mirror, with its steps and the CPU load."""
+"""Measure the moves of Debian's PostgreSQL on a default mirror, beside a restart on the same guests."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from pathlib import Path
+from functools import partial
+from statistics import median
 
-from tests.bench.cpu_load import FILES, CpuLoad, CpuTimes
 from tests.bench.figures import Figure, medians
-from tests.lab.lab import DEFAULT_GUEST
-from tests.lab.mirrored_cluster import OTHER, WAIT_TIMEOUT_S
+from tests.lab.cluster import GuestClient
+from tests.lab.lab import NODES
+from tests.lab.page import Step
+from tests.lab.postgresql_example import OTHER, WAIT_TIMEOUT_S, PostgresqlExample
 from tests.lab.rows import PORT, SETUP, RowWriter
-from tests.lab.test_pgbench import SOURCE, WITHOUT_DATABASE, Database
+from tests.lab.test_data_path import ADDRESSES, FIRST, PREPARE_HOST, protect
+from tests.lab.test_protect import DISK_MB, PostgresqlInstances, form_cluster, tag_route_tables
 from tests.machines.client import now_s
 from tests.machines.machine import wait_until
-from tests.machines.reference import CLIENTS, HIERARCHY, VIRTUAL_ADDRESS
+from tests.machines.reference import CLIENTS, VIRTUAL_ADDRESS
+from tests.packaging import build_cache
 
-_DISK_MB = 512  # A larger mirror would still be equalizing its unused space, which keeps the guests busy.
+_HIERARCHY = "postgresql"
+_RESTART = "systemctl reset-failed; systemctl restart postgresql@15-main"
 _SETTLE_S = 8  # The checks that follow a move end within this time.
 _ROW_INTERVAL_S = 0.05
 _MIN_OUTAGE_S = 0.5
 
 
 @dataclass(frozen=True)
-class Switchover:
+class Move:
     """The measurements of one switchover."""
 
     outage_s: float
     steps_ms: list[tuple[str, float]]
-    cpu: CpuLoad
 
 
-def figures(times: int) -> Iterator[Figure]:
-    """Switch over `times` times while a client inserts rows."""
-    switchovers = []
-    with Database(WITHOUT_DATABASE, "xfs", DEFAULT_GUEST, _DISK_MB) as cluster:
-        cluster.cloud.route_local_traffic(cluster.vpc, VIRTUAL_ADDRESS)
-        cluster.set_up(owner := SOURCE)
-        cluster.install_database()
-        cluster.query(SETUP)
-        cluster.wait_equalized(owner)
-        rows = RowWriter(cluster.vpc, VIRTUAL_ADDRESS, PORT, CLIENTS[0], pause_s=_ROW_INTERVAL_S)
-        for _ in range(times):
-            switchovers.append(_switch_over(cluster, rows, owner))
-            owner = OTHER[owner]
+def figures(times: int, release: str | None) -> Iterator[Figure]:
+    """Restart and switch over `times` times, and fail over once, with `release` or with this tree."""
+    label = f"PostgreSQL on a mirror, {release or 'this tree'}"
+    (package,) = (build_cache.released(release) if release else build_cache.current()).glob("*.deb")
+    with PostgresqlInstances(DISK_MB, {f"/root/{package.name}": package}) as lab:
+        shop = PostgresqlExample(lab)
+        tag_route_tables(lab)
+        shop.run_steps(Step(NODES, PREPARE_HOST))
+        shop.query(FIRST, SETUP)
+        rows = RowWriter(lab.vpc, ADDRESSES[FIRST], PORT, CLIENTS[0], pause_s=_ROW_INTERVAL_S)
+        restarts_s = tuple(_time_restart(shop, rows) for _ in range(times))
         rows.stop()
-        assert set(rows.acknowledged()) <= set(map(int, cluster.query("SELECT number FROM kept")))
-    outages_s = tuple(switchover.outage_s for switchover in switchovers)
-    parts = medians([switchover.steps_ms for switchover in switchovers])
-    yield Figure("switchover of PostgreSQL", "s", outages_s, details=f"{parts}; {switchovers[-1].cpu}")
+        yield Figure("PostgreSQL in a guest: systemctl restart, unprotected", "s", restarts_s)
+
+        form_cluster(shop)
+        protect(shop, FIRST)
+        rows = RowWriter(lab.vpc, VIRTUAL_ADDRESS, PORT, CLIENTS[0], 1_000_000, _ROW_INTERVAL_S)
+        owner = FIRST
+        moves = []
+        for _ in range(times):
+            moves.append(_switch_over(shop, rows, owner))
+            owner = OTHER[owner]
+        outages_s = tuple(move.outage_s for move in moves)
+        steps = medians([move.steps_ms for move in moves])
+        yield Figure(f"{label}: switchover", "s", outages_s, median(restarts_s) + 1, details=steps)
+
+        # The detection takes `dead_after`, which is long in a guest, so only the start is reported.
+        _time_outage(shop, rows, owner, partial(lab.power_cut, owner))
+        shop.wait_in_service(OTHER[owner])
+        starts = [step for step in _read_steps(shop, OTHER[owner]) if step[0].startswith("restore")]
+        start_s = sum(length_ms for _, length_ms in starts) / 1_000
+        yield Figure(f"{label}: start after a power cut", "s", (start_s,), details=medians([starts]))
+        rows.stop()
+        assert shop.missing(rows, OTHER[owner]) == []
 
 
-def _switch_over(cluster: Database, rows: RowWriter, owner: str) -> Switchover:
-    """Measure one switchover. No agent is polled during the outage, which would prolong it."""
-    standby = OTHER[owner]
+def _time_restart(shop: PostgresqlExample, rows: RowWriter) -> float:
+    rows.wait_more(20, WAIT_TIMEOUT_S)
+    started_at = now_s()
+    shop.lab.guests[FIRST].shell(_RESTART, WAIT_TIMEOUT_S)
+    rows.wait_more(3, WAIT_TIMEOUT_S)
+    return rows.longest_wait_s(started_at)
 
-    def read_cpu_times() -> list[CpuTimes]:
-        guests = [cluster.machines[node].run("cat", *FILES) for node in (owner, standby)]
-        host = "".join(Path(name).read_text() for name in FILES)
-        return [CpuTimes.parse(text) for text in (*guests, host)]
 
-    cluster.wait_in_sync(owner)
+def _time_outage(shop: PostgresqlExample, rows: RowWriter, owner: str, action: Callable[[], object]) -> float:
+    """Return the outage that `action` causes. No agent is polled meanwhile, which would prolong it."""
+    shop.wait_in_sync(owner)
     time.sleep(_SETTLE_S)
-    before = read_cpu_times()
     rows.wait_more(1, WAIT_TIMEOUT_S)
     started_at = now_s()
-    response = cluster.api(standby).bring_in_service(HIERARCHY, standby)
-    assert response.accepted, response.text
+    action()
     wait_until(
         lambda: rows.longest_wait_s(started_at) > _MIN_OUTAGE_S, WAIT_TIMEOUT_S, "the outage has ended"
     )
-    cpu = CpuLoad(*map(CpuTimes.busy_since, read_cpu_times(), before))
-    cluster.wait_in_service(standby, WAIT_TIMEOUT_S)
-    rows.wait_more(1, WAIT_TIMEOUT_S)
+    rows.wait_more(3, WAIT_TIMEOUT_S)
+    return rows.longest_wait_s(started_at)
+
+
+def _switch_over(shop: PostgresqlExample, rows: RowWriter, owner: str) -> Move:
+    standby = OTHER[owner]
+
+    def request() -> None:
+        response = GuestClient(shop.lab.guests[standby]).bring_in_service(_HIERARCHY, standby)
+        assert response.accepted, response.text
+
+    outage_s = _time_outage(shop, rows, owner, request)
+    shop.wait_in_service(standby)
     removals = {
         f"remove {event.tag}": event.took_ms or 0
-        for event in cluster.events(owner, "action-finished")
-        if event.action == "remove"
+        for event in GuestClient(shop.lab.guests[owner]).events(limit=200)
+        if event.kind == "action-finished" and event.action == "remove"
     }
-    starts = [(step.name, step.length_ms) for step in cluster.timelines(standby, limit=1)[0].steps]
-    return Switchover(rows.longest_wait_s(started_at), [*removals.items(), *starts], cpu)
+    return Move(outage_s, [*removals.items(), *_read_steps(shop, standby)])
+
+
+def _read_steps(shop: PostgresqlExample, node: str) -> list[tuple[str, float]]:
+    (timeline,) = GuestClient(shop.lab.guests[node]).timelines(1)
+    return [(step.name, step.length_ms) for step in timeline.steps]

@@ -118,10 +118,14 @@ def provide_hosts(request: pytest.FixtureRequest, files: dict[str, Path]) -> Ite
     with lab:
         shop = PostgresqlExample(lab)
         request.node.stash[LOGS] = shop.log_tails
-        variables = [f"{name}={value}" for name, value in environment("db-01").items()]
-        tagging = (sys.executable, "-c", TAG_TABLES, *route_table_tag("shop"), *lab.world.route_tables)
-        lab.vpc.run("env", *variables, *tagging)
+        tag_route_tables(lab)
         yield shop
+
+
+def tag_route_tables(lab: Instances) -> None:
+    variables = [f"{name}={value}" for name, value in environment("db-01").items()]
+    tagging = (sys.executable, "-c", TAG_TABLES, *route_table_tag("shop"), *lab.world.route_tables)
+    lab.vpc.run("env", *variables, *tagging)
 
 
 def form_cluster(shop: PostgresqlExample) -> None:
