@@ -89,6 +89,16 @@ def test_running_arrays_of_the_host_are_listed_once(monkeypatch: pytest.MonkeyPa
     assert lines == [f"ARRAY /dev/md/1 {listed}", root, PLACEHOLDER, "AUTO -all"]
 
 
+def test_failed_rebuild_of_the_initramfs_is_repeated(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    machine = FirstBoot(monkeypatch, tmp_path)
+    monkeypatch.setattr("shutil.which", lambda name: f"/usr/bin/{name}")
+    machine.failing_prefix = "update-initramfs"
+    assert machine.boot().endswith("`update-initramfs` failed")
+    machine.failing_prefix = ""
+    assert "update-initramfs" in machine.boot()
+    assert "update-initramfs" not in machine.boot()
+
+
 def test_nbdkit_is_installed_only_for_a_package_that_suggests_it(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

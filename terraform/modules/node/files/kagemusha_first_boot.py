@@ -243,8 +243,12 @@ def prepare_mirrors(mdadm: Path) -> None:
         lines = [line for line, uuid in arrays if uuid not in text]
         with mdadm.open("a") as file:
             print("", *lines, NO_ARRAY, "AUTO -all", sep="\n", file=file)
-        if shutil.which("update-initramfs"):
-            run("update-initramfs", "-u")
+        try:
+            if shutil.which("update-initramfs"):
+                run("update-initramfs", "-u")
+        except SetupError:
+            mdadm.write_text(text)  # The next attempt must rebuild the initramfs.
+            raise
     if CHECKS.exists():
         CHECKS.write_text(re.sub("(?m)^AUTOCHECK=.*", "AUTOCHECK=false", CHECKS.read_text()))
     succeeds(
