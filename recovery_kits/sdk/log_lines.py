@@ -150,7 +150,7 @@ def strip_prefix(line: str) -> str:
     """Remove the timestamp and the process ID from the start of a line, and keep its severity."""
     line = line.rstrip()
     if stamp := _STAMP.match(line) or _SHORT_STAMP.match(line):
-        line = line[stamp.end() :].removeprefix(" # ").removeprefix(" ")
+        line = line[stamp.end() :].removeprefix(" # ").removeprefix(": ").removeprefix(" ")
     if ids := _IDS.match(line):
         line = line[ids.end() :].lstrip()
     if (label := _LABEL.match(line)) and (ids := _IDS.match(line, label.end())):

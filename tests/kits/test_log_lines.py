@@ -163,6 +163,7 @@ def test_errors_that_application_has_survived_do_not_explain_crash() -> None:
         "04-Jan-2027 05:00:01.100 ",
         "Jan  4 05:00:01 ",
         "1798952401: ",
+        "2027-01-04 05:00:01: ",
     ],
 )
 def test_timestamp_and_pid_are_removed(prefix: str) -> None:
