@@ -48,7 +48,7 @@ class ServerUnit(GuardedUnit):
         """Queue a start. The server is not running, so first kill whatever the unit still contains."""
         self.has_pending_start = False
         status = await self.status()
-        if not status.has_job or status.has_crashed:
+        if status.has_crashed or not (status.has_job or status.active == "inactive"):
             await self.finish_stop(kill=True)
         await self._systemctl("start", "--no-block")
 

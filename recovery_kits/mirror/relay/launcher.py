@@ -10,6 +10,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import math
 import secrets
 import socket
 import sys
@@ -64,13 +65,16 @@ class RelayLauncher:
         self._run, self._credentials = run, credentials
         self._spare: socket.socket | None = None  # The socket of a relay that awaits its settings.
         self._taken, self._starting = asyncio.Event(), asyncio.Lock()
+        self._spare_due_s = -math.inf  # On the event loop's clock.
 
     async def keep_ready(self, export: str, log: Callable[[str], None]) -> None:
         """Keep a spare NBD relay process running so that the next `open` need not wait for one to start.
 
-        Run until the task is cancelled.
+        Run until the task is cancelled. After a planned start, the first spare is delayed like any other, so
+        that it does not compete with the application's start.
         """
         try:
+            await asyncio.sleep(max(0.0, self._spare_due_s - asyncio.get_running_loop().time()))
             while True:
                 try:
                     async with self._starting:
@@ -121,6 +125,7 @@ class RelayLauncher:
         )
         async with self._starting:
             sock = self._take_spare() or await self._start(export)
+        self._spare_due_s = asyncio.get_running_loop().time() + _SPARE_DELAY_S
         # This timeout is longer than the relay's own, so that the relay's more specific error arrives first.
         wire = Wire(sock, f"the relay of {export}", timeout_s + _START_TIMEOUT_S)
         async with wire.step():

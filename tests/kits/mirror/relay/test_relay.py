@@ -12,6 +12,7 @@ import struct
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -255,6 +256,23 @@ async def test_prestarted_relay_serves_next_session_and_is_not_leaked(
         await asyncio.wait({keeping})
     await until(lambda: not relay_pids(place))
     assert log == []
+
+
+@on_loop
+async def test_first_spare_relay_is_delayed_after_a_connection(
+    place: NbdSandbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("recovery_kits.mirror.relay.launcher._SPARE_DELAY_S", 600)
+    leg = place.export(tls=True)
+    relays = place.relays(NODE_CREDENTIALS)
+    await place.server(leg, NODE_CREDENTIALS).start()
+    address = ("127.0.0.1", leg.port, leg.name)
+    async with await relays.open(*address, timeout_s=TIMEOUT_S, user_timeout_ms=5_000):
+        monkeypatch.setattr(relays, "_start", start := AsyncMock())
+        keeping = asyncio.create_task(relays.keep_ready(leg.name, print))
+        await asyncio.wait({keeping}, timeout=0.05)
+        assert keeping.cancel()
+    start.assert_not_called()
 
 
 @pytest.mark.parametrize("who", ["relay", "server"])
