@@ -16,6 +16,7 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 from uuid import UUID
 
+from agent.system.text import shell_word
 from recovery_kits.contract import Finding
 from recovery_kits.mirror.md.sysfs import SYS_BLOCK
 
@@ -45,7 +46,7 @@ def has_own_arrays(mirrors: Collection[UUID] = ()) -> bool:
 
 def placeholder_command(path: Path) -> str:
     """Return the command that makes the initramfs use `path`, on a host that has no arrays of its own."""
-    return f"echo '{PLACEHOLDER}' >>{path} && {_REBUILD}"
+    return f"echo '{PLACEHOLDER}' >>{shell_word(path)} && {_REBUILD}"
 
 
 def boot_notes(configurations: Iterable[Path], mirror: UUID, mirrors: Collection[UUID]) -> list[Finding]:
@@ -56,7 +57,8 @@ def boot_notes(configurations: Iterable[Path], mirror: UUID, mirrors: Collection
         text = path.read_text(errors="replace")
         for listed in _LISTED_UUID.findall(text):
             if re.sub(r"\W", "", listed).lower() == mirror.hex:
-                edit = f"sed -i '/^ARRAY.*{listed}/Ic {PLACEHOLDER}' {path}"
+                script = f"/^ARRAY.*{listed}/Ic {PLACEHOLDER}"
+                edit = f"sed -i {shell_word(script)} {shell_word(path)}"
                 return [
                     Finding(
                         f"{path} lists the mirror, so mdadm takes the mirror's disk when the host boots",
@@ -82,4 +84,5 @@ def _first_lines_command(path: Path, mirrors: Collection[UUID]) -> str:
         return placeholder_command(path)
     # mdadm assembles no array that two lines match, so a repeated command must add nothing.
     patterns = " ".join(f"-e UUID={mirror.hex[:8]}:{mirror.hex[8:16]}" for mirror in mirrors)
-    return f"grep -q ^ARRAY {path} || mdadm --detail --scan | grep -v {patterns} >>{path}; {_REBUILD}"
+    file = shell_word(path)
+    return f"grep -q ^ARRAY {file} || mdadm --detail --scan | grep -v {patterns} >>{file}; {_REBUILD}"
