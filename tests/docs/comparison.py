@@ -20,14 +20,19 @@ Table = dict[str, dict[str, Figure]]  # Results by measurement name, then by clu
 def table(figures: Sequence[Figure]) -> str:
     """Return a Markdown table with one row per cluster and one column per measurement.
 
-    An outage is shown as the median of all runs. CPU and memory usage are those of the busier node.
+    An outage is shown as the median of all runs. CPU and memory usage are those of the busier node. The
+    CPU time is relative to that of the first cluster.
     """
     columns = _group_by_measurement(figures)
     clusters = list(next(iter(columns.values())))
     rows = (
-        [cluster, *(_format_result(column[cluster]) for column in columns.values())] for cluster in clusters
+        [cluster, *(_format_cell(column[cluster], column[clusters[0]]) for column in columns.values())]
+        for cluster in clusters
     )
-    head = (f"| | {' | '.join(columns)} |", "|---" * (1 + len(columns)) + "|")
+    titles = (
+        f"{name}, relative" if _is_share(column[clusters[0]]) else name for name, column in columns.items()
+    )
+    head = (f"| | {' | '.join(titles)} |", "|---" * (1 + len(columns)) + "|")
     return "\n".join([*head, *(f"| {' | '.join(row)} |" for row in rows)])
 
 
@@ -81,7 +86,15 @@ def _group_by_measurement(figures: Sequence[Figure]) -> Table:
     return grouped
 
 
+def _is_share(figure: Figure) -> bool:
+    return figure.unit.startswith("%")
+
+
+def _format_cell(figure: Figure, first: Figure) -> str:
+    return f"{max(figure.values) / max(first.values):.1f}" if _is_share(figure) else _format_result(figure)
+
+
 def _format_result(figure: Figure) -> str:
     if figure.unit == "s":
         return f"{median(figure.values):.2f} s"
-    return f"{max(figure.values):.1f} %" if figure.unit.startswith("%") else f"{max(figure.values):.0f} MB"
+    return f"{max(figure.values):.0f} MB"

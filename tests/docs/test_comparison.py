@@ -18,10 +18,10 @@ FIGURES = (
 
 def test_table_has_row_per_cluster_and_column_per_measurement() -> None:
     assert table(FIGURES).splitlines() == [
-        "| | CPU when idle | node cut off | application killed |",
+        "| | CPU when idle, relative | node cut off | application killed |",
         "|---|---|---|---|",
-        "| Kagemusha, fast | 2.0 % | 0.46 s | 0.10 s |",
-        "| keepalived, advert_int 1 | 0.3 % | 3.10 s | 1.30 s |",
+        "| Kagemusha, fast | 1.0 | 0.46 s | 0.10 s |",
+        "| keepalived, advert_int 1 | 0.1 | 3.10 s | 1.30 s |",
     ]
 
 
