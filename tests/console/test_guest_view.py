@@ -57,7 +57,7 @@ may_lack_writes_of member mode name names node nodes notes number outcome owner 
 phase picture planned_by policy pool pools preferred_address quorum reached read_by reason remote removed_by
 role rule service services severity silent source standing state switchback table tag tags target tone
 to unheard until untrusted_proxy up user values verb version workers zone
-changes returns_to withheld
+changes returns_to volume withheld
 backup blocked from_cluster restored undo label
 forward
 """
