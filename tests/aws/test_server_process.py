@@ -8,7 +8,6 @@ import json
 import signal
 import subprocess
 import sys
-from dataclasses import asdict
 from pathlib import Path
 
 import msgspec
@@ -19,7 +18,7 @@ from tests.aws_server import Control, Profile, Rule, World
 def test_server_process_seeds_cluster_starts_imds_and_exits_on_sigterm(tmp_path: Path) -> None:
     profile = Profile(instance_id="i-0c", availability_zone="a", region="r", interfaces={"02:": "eni-0c"})
     file = tmp_path / "witness.json"
-    file.write_text(json.dumps(asdict(profile)))
+    file.write_bytes(msgspec.json.encode(profile))
     options = ["--seed", "--imds", "127.0.0.1:0=db-01", "--imds", f"127.0.0.1:0={file}"]
     command = [sys.executable, "-m", "tests.aws_server", *options]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
