@@ -33,7 +33,7 @@ from recovery_kits.mirror.encryption import Encryption
 from recovery_kits.mirror.fine.array import FineArray
 from recovery_kits.mirror.job import Jobs, ProgressCallback
 from recovery_kits.mirror.local_replica import LocalReplica
-from recovery_kits.mirror.md.sysfs import FROZEN
+from recovery_kits.mirror.md.sysfs import FROZEN, ArrayState
 from recovery_kits.mirror.operator_settings import OperatorSettings
 from recovery_kits.mirror.parameters import MirrorParameters
 from recovery_kits.mirror.replication.leg_controller import LegController
@@ -349,11 +349,7 @@ class Controls:
 
         async def work(report_progress: ProgressCallback) -> str:
             await self._wait_until_equalized(source)
-            await self._array.verify()
-            while (state := await self._array.state()) is not None and state.sync_action == "check":
-                if state.sync_done_bytes is not None and state.sync_total_bytes:
-                    report_progress(100 * state.sync_done_bytes / state.sync_total_bytes)
-                await asyncio.sleep(_POLL_INTERVAL_S)
+            state = await self._compare(report_progress)
             if state is None or state.last_sync_action != "check" or state.sync_action == FROZEN:
                 raise self._refusal("verify", "the comparison was interrupted; repeat the command")
             # md counts unreadable blocks as mismatches, so the result is invalid if a leg failed.
@@ -372,6 +368,19 @@ class Controls:
         if source.equalizer.percent is not None:
             return self._start_job("verify", work, "the comparison starts when the unused space is equalized")
         return self._start_job("verify", work, "started comparing the mirror's replicas")
+
+    async def _compare(self, report_progress: ProgressCallback) -> ArrayState | None:
+        """Run a `check` pass, and return the array's state before any sweep can follow it."""
+        self._array.is_result_awaited = True
+        try:
+            await self._array.verify()
+            while (state := await self._array.state()) is not None and state.sync_action == "check":
+                if state.sync_done_bytes is not None and state.sync_total_bytes:
+                    report_progress(100 * state.sync_done_bytes / state.sync_total_bytes)
+                await asyncio.sleep(_POLL_INTERVAL_S)
+        finally:
+            self._array.is_result_awaited = False
+        return state
 
     async def _wait_until_equalized(self, source: Source) -> None:
         """Wait until a new mirror's unused space is identical, so that a difference indicates damage."""

@@ -127,6 +127,7 @@ class Array:
         self._run, self._blocking, self._sys_block = run, blocking, sys_block
         self._sysfs_reader = QueueingRunner(f"{device} in sysfs", timeout_s=_SYSFS_TIMEOUT_S)
         self.needs_sweep = True  # A resync may have run since the last sweep (see replication/sweep.py).
+        self.is_result_awaited = False  # A sweep would overwrite md's result of the last `check` pass.
         self._pass_lock = asyncio.Lock()  # Starting or stopping a sweep would interrupt a new `check` pass.
 
     async def state(self) -> ArrayState | None:
@@ -414,7 +415,7 @@ class Array:
         async with self._pass_lock:
             state = await self._sysfs_reader.run(self._running)
             is_busy = state.sync_action != IDLE or await self._attribute("resync_start") != _NO_RESYNC
-            if is_busy or state.degraded or not state.chunk_bytes:
+            if is_busy or self.is_result_awaited or state.degraded or not state.chunk_bytes:
                 return False
             await self._prefer_local_leg(state)
             async with self._frozen():

@@ -212,6 +212,7 @@ async def run_verify(world: World, monkeypatch: pytest.MonkeyPatch, **state: int
     """
 
     async def verify() -> None:
+        assert world.is_result_awaited
         world.running = replace(RUNNING, degraded=0, last_sync_action="check")
         world.running = replace(world.running, **state)  # type: ignore[arg-type]
 

@@ -65,6 +65,14 @@ async def test_sweep_runs_once_and_does_not_count_as_resync(md):
     assert await md.poll() == "idle"
 
 
+@on_loop
+async def test_sweep_waits_until_the_result_of_a_comparison_has_been_read(md):
+    md.array.is_result_awaited = True
+    assert await md.poll() == "idle"
+    md.array.is_result_awaited = False
+    assert await md.poll() == SWEEP
+
+
 @pytest.mark.parametrize(
     ("name", "value"),
     [("degraded", "1"), ("sync_action", "check"), ("sync_action", "frozen"), ("resync_start", "4096")],
