@@ -154,8 +154,9 @@ def test_other_program_serves_the_address_only_if_it_binds_exactly_that(host, mo
 def test_other_program_that_binds_every_address_hides_no_miss(host, monkeypatch, others, is_missed):
     inode = str(os.fstat(host.bind(OWN).fileno()).st_ino)
     monkeypatch.setattr(listening, "socket_inodes", lambda _: {inode})
-    port = host.bind(VIP, TCP).getsockname()[1]
-    for address in others:
+    # Another process may have an ephemeral port on loopback, unless this test has taken it there.
+    port = host.bind("127.0.0.1", TCP).getsockname()[1] if "127.0.0.1" in others else 6768
+    for address in {VIP, *others} - {"127.0.0.1"}:
         host.bind(address, TCP, port)
     assert bool(host.inspect().find_miss()) == is_missed
 
