@@ -6,6 +6,7 @@ import signal
 import sys
 import time
 from contextlib import contextmanager
+from statistics import fmean
 
 import pytest
 
@@ -23,6 +24,7 @@ pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(1_200)]
 
 MIB, GIB, DEVICE = 1 << 20, 1 << 30, "/dev/md/dir1"
 STEP_BYTES = 16 * MIB  # The equalizer marks this much at 2 MiB/s.
+SLOW_BITS_PER_S = 32_000_000  # The baseline bandwidth of a t3.nano instance.
 # Writes 200 pages of 8 KiB per second all over a file of 1,000 GiB.
 SCATTER = f"""
 import mmap, os, random, time
@@ -31,6 +33,17 @@ while True:
     os.pwrite(file, page, random.randrange(1000 << 17) * 8192)
     due += 0.005
     time.sleep(max(due - time.monotonic(), 0))
+"""
+# Prints the durations of the small commits that it makes during half a minute.
+COMMIT = f"""
+import os, time
+file = os.open("{MOUNT}/log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+end = time.monotonic() + 30
+while (start := time.monotonic()) < end:
+    os.write(file, b"committed data.")
+    os.fsync(file)
+    print(time.monotonic() - start)
+    time.sleep(0.5)
 """
 
 
@@ -165,6 +178,36 @@ def test_three_nodes_continue_equalizing_after_switchover(create):
         poll_until(lambda: read_percent(TARGET) is not None, TIMEOUT_S, "the new source has read the note")
         assert 0 < read_percent(TARGET) < 100
         assert_verified(mirror, TARGET)
+
+
+def test_equalizer_leaves_room_on_slow_path_and_speeds_up_afterwards(create):
+    def shape(*discipline):
+        for card in mirror.lab._cards[SOURCE]:
+            mirror.lab.vpc.run("tc", "qdisc", "replace", "dev", card.tap, "root", *discipline)
+
+    def compared_bytes():
+        return int(source.read("/sys/block/nbd0/stat").split()[2]) * 512
+
+    def has_full_rate():
+        return source.shell("cat /sys/block/md*/md/sync_speed_max").startswith(f"{32 * 1_024} ")
+
+    with create(NODES, 8_192) as mirror:
+        source = mirror.lab.guests[SOURCE]
+        mirror.wait_leg(SOURCE, "in-sync")
+        poll_until(has_full_rate, TIMEOUT_S, "the pass has its full rate")
+        shape("tbf", "rate", f"{SLOW_BITS_PER_S}bit", "burst", "64k", "latency", "100ms")
+        durations = []
+        before = compared_bytes()
+        for _ in range(2):  # md averages its speed over half a minute, so it first pauses that long.
+            durations += map(
+                float, source.run(sys.executable, "-I", "-S", "-c", COMMIT, timeout_s=90).split()
+            )
+        share = (compared_bytes() - before) * 8 / (60 * SLOW_BITS_PER_S)
+        print(f"the pass used {share:.0%} of the path, and a commit took {fmean(durations):.3f} s on average")
+        assert 0 < share < 0.6
+        assert mirror.leg(SOURCE)["state"] == "in-sync"
+        shape("pfifo")
+        poll_until(has_full_rate, TIMEOUT_S, "the pass has its full rate again")
 
 
 def test_previous_release_serves_and_runs_mirror_that_is_not_equalized(create):

@@ -21,6 +21,8 @@ _COMPLETED_FIELDS = (
     15,
 )  # The fields of `stat` that count completed reads, writes, discards and flushes.
 _BUSY_MS_FIELD = 9
+_WAITED_MS_FIELD = 10
+_SECTOR_FIELDS = (2, 6)  # The fields that count the sectors read and written.
 
 
 class IoCounters(NamedTuple):
@@ -29,6 +31,8 @@ class IoCounters(NamedTuple):
     in_flight: int = 0  # Requests that have been issued and have not completed.
     completed: int = 0  # The total number of completed requests.
     busy_ms: int = 0  # The total time during which requests were in flight.
+    waited_ms: int = 0  # The sum of the latencies of the completed requests.
+    sectors: int = 0  # The total number of sectors read and written.
 
 
 def read_io_counters(device: str) -> IoCounters:
@@ -41,7 +45,8 @@ def read_io_counters(device: str) -> IoCounters:
         return IoCounters()
     # Older kernels have fewer fields.
     completed = sum(fields[index] for index in _COMPLETED_FIELDS if index < len(fields))
-    return IoCounters(in_flight, completed, fields[_BUSY_MS_FIELD])
+    sectors = sum(fields[index] for index in _SECTOR_FIELDS)
+    return IoCounters(in_flight, completed, fields[_BUSY_MS_FIELD], fields[_WAITED_MS_FIELD], sectors)
 
 
 class StallTimer:

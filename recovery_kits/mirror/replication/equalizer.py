@@ -24,11 +24,12 @@ from recovery_kits.mirror.md.blank_space import BlankSpace, write_note
 from recovery_kits.mirror.md.geometry import GIB, MIB
 from recovery_kits.mirror.md.recognition import LegRefusedError
 from recovery_kits.mirror.md.sysfs import CHECK, IDLE, REPAIR
+from recovery_kits.mirror.nbd.io_stats import read_io_counters
+from recovery_kits.mirror.replication.background_rate import MAX_BYTES_PER_S, BackgroundRate
 from recovery_kits.mirror.replication.leg_controller import LegContext, LegController
 from recovery_kits.mirror.replication.sweep import is_sweep_due
 
 POLL_INTERVAL_S = 1.0
-_DEFAULT_BYTES_PER_S = 32 * MIB  # a quarter of the default throughput of a gp3 volume
 _WRITE_TIMEOUT_S = 5.0
 _STEP_S = 8  # the duration of a step at the rate limit
 # An async relay queues a step without waiting for the target, which adds to the lag.
@@ -64,11 +65,12 @@ class Equalizer:
         self.equal_bytes = 0  # the position that the local leg's note had at the last poll
         self._step_end: int | None = None  # the offset at which the running step ends; None in a comparison
         self._copy_end = 0  # The space before this offset is copied without a comparison.
+        self._rate = BackgroundRate()
 
     @property
     def default_limit(self) -> int:
         """Return the array's rate limit in bytes per second if the operator has set none, or 0."""
-        return _DEFAULT_BYTES_PER_S if self._is_running and not self.is_awaited else 0
+        return self._rate.bytes_per_s if self._is_running and not self.is_awaited else 0
 
     async def run(self) -> None:
         """Equalize the legs if they need it, and return when they are identical."""
@@ -105,6 +107,8 @@ class Equalizer:
         self.equal_bytes = note.equal_bytes
         note = BlankSpace(note.created, note.equal_bytes)
         was_running = self._is_running
+        if was_running:
+            await self._adjust_rate(state)
         is_damaged = state.degraded or any(member.bad_blocks for member in state.members)
         may_run = (
             self._may_run() and self._context.are_all_responsive() and not (self._is_paused or is_damaged)
@@ -121,8 +125,14 @@ class Equalizer:
                 await self._interrupt()
         elif not any(leg.has_long_backlog for leg in self._legs):  # A waiting read would look like a stall.
             await self._drive_pass(state, note)
-        if was_running:
+        if was_running and not self._is_running:
             await self._apply_limit()
+
+    async def _adjust_rate(self, state: ArrayState) -> None:
+        """Update the rate limit. This precedes the writes of the note, which time out on a crowded path."""
+        legs = {member.name: read_io_counters(member.name) for member in state.members}
+        self._rate.update(self._context.clock_ms(), legs)
+        await self._apply_limit()
 
     async def _drive_pass(self, state: ArrayState, note: BlankSpace) -> None:
         if not self._is_running:
@@ -188,7 +198,7 @@ class Equalizer:
 
     def _plan_step(self, state: ArrayState, position: int) -> range:
         """Return the chunks of the step that starts at the offset `position`."""
-        bytes_per_s = self._resync_limit() or _DEFAULT_BYTES_PER_S
+        bytes_per_s = self._resync_limit() or MAX_BYTES_PER_S
         step_bytes = min(bytes_per_s * _STEP_S, _MAX_STEP_BYTES[self._context.spec.mode])
         remaining = range(position // state.chunk_bytes, -(-state.size_bytes // state.chunk_bytes))
         return remaining[: max(step_bytes // state.chunk_bytes, 1)]

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from itertools import count
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -14,6 +15,7 @@ from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.leg import read_leg
 from recovery_kits.mirror.md.rejoin import chunks_to_resync
 from recovery_kits.mirror.md.superblock import as_new_leg
+from recovery_kits.mirror.nbd.io_stats import IoCounters
 from recovery_kits.mirror.replication import equalizer
 from tests.kits.mirror.controller_harness import SPEC, FakeSession, World
 from tests.kits.mirror.kit_harness import RUNNING, member
@@ -100,6 +102,7 @@ class Mirror:
             are_all_responsive=lambda: self.leg.is_responsive,
             add_lock=asyncio.Lock(),
             recording=None,
+            clock_ms=count(step=1_000).__next__,
             log=lambda _line: None,
         )
         self.equalizer = equalizer.Equalizer(
@@ -291,3 +294,18 @@ async def test_difference_is_compared_again_while_the_array_has_no_bitmap(monkey
     await mirror.poll(sync_action="check", mismatch_bytes=512, chunk_bytes=0)
     mirror.array.start_sweep.assert_not_called()
     assert mirror.notes["/dev/sdx"].equal_bytes == 2 * MIB
+
+
+@on_loop
+async def test_slow_leg_lowers_the_limit_even_if_the_note_cannot_be_written(monkeypatch):
+    mirror = Mirror(monkeypatch)
+    readings = iter([IoCounters()] * 2 + [IoCounters(completed=16, waited_ms=32_000)] * 2)
+    monkeypatch.setattr(equalizer, "read_io_counters", lambda _name: next(readings))
+    await mirror.poll()
+    await mirror.poll(sync_action="check")
+    limits = []
+    mirror.equalizer._apply_limit.side_effect = lambda: limits.append(mirror.equalizer.default_limit)
+    monkeypatch.setattr(equalizer, "write_note", Mock(side_effect=TimeoutError))
+    with pytest.raises(TimeoutError):
+        await mirror.poll(sync_action="check", sync_done_bytes=5 * MIB)
+    assert limits == [MIB // 4]

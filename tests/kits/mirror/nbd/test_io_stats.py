@@ -34,9 +34,13 @@ def test_stat_file_is_parsed_with_and_without_discard_and_flush_fields(
     (device / "stat").write_text("3 0 24 30 4 0 32 70 2 90 100\n")
     (device / "inflight").write_text("       1        1\n")
     monkeypatch.setattr("recovery_kits.mirror.nbd.io_stats.Path", lambda _: tmp_path)
-    assert read_io_counters("vda") == IoCounters(in_flight=2, completed=7, busy_ms=90)
+    assert read_io_counters("vda") == IoCounters(
+        in_flight=2, completed=7, busy_ms=90, waited_ms=100, sectors=56
+    )
     (device / "stat").write_text("3 0 24 30 4 0 32 70 2 90 100 5 0 40 500 6 600\n")
-    assert read_io_counters("vda") == IoCounters(in_flight=2, completed=18, busy_ms=90)
+    assert read_io_counters("vda") == IoCounters(
+        in_flight=2, completed=18, busy_ms=90, waited_ms=100, sectors=56
+    )
     (device / "stat").unlink()
     assert read_io_counters("vda") == IoCounters()
 
