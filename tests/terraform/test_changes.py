@@ -65,6 +65,7 @@ def account(modules: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator
         made.configure(
             {"db-01": LARGER, "db-02": LARGER | OTHER},
             deletion_protection=False,
+            defaults="0.7",
             **IMAGE,
             **BACKUPS,
             **TIMING,
@@ -80,6 +81,7 @@ def test_per_node_device_and_package_appear_in_config_and_policy(account: Accoun
     file = tmp_path / "cluster.toml"
     file.write_text(cluster["cluster_toml"])
     assert main(["check", "--offline", str(file)]) == 0
+    assert '\ndefaults = "0.7"\n' in file.read_text()
     # Once for the address and once for the route.
     assert file.read_text().count('node.db-02.device = "enp39s0"') == 2
     assert "arn:aws:s3:::example-packages/kagemusha.deb" in cluster["policies"]["first_boot"]

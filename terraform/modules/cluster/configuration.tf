@@ -21,6 +21,7 @@ locals {
     address_depends_on = local.address_waits_for_route ? tolist(["route-vip"]) : local.top
     replaced           = var.replaced
     hierarchy          = var.hierarchy
+    defaults           = var.defaults
     resources          = var.resources == "" ? "" : "${trimspace(var.resources)}\n\n"
     route_depends_on   = local.address_waits_for_route ? local.top : tolist(["ip-vip"])
     data               = var.data

@@ -93,6 +93,17 @@ variable "hierarchy" {
   default     = "service"
 }
 
+variable "defaults" {
+  description = "The release whose defaults the hierarchy uses, such as \"0.7\", or null for those of the earliest releases. No node may be older than that release."
+  type        = string
+  default     = null
+
+  validation {
+    condition     = var.defaults == null || can(regex("^[0-9]+[.][0-9]+$", var.defaults))
+    error_message = "defaults must be the first two numbers of a release, such as \"0.7\"."
+  }
+}
+
 variable "resources" {
   description = "The hierarchy's resources between the filesystem and the virtual IP, as [hierarchy.HIERARCHY.resource.NAME] tables of cluster.toml. With a mirror, the lowest resource must depend on fs-DATA, where DATA is data.name."
   type        = string
