@@ -1,10 +1,11 @@
-"""Detects the sockets through which processes may send data that no counter shows.
+"""Detects the sockets and the shared memory through which processes may send data that no counter shows.
 
 The kernel counts the output of send(2) only for a TCP connection, and only while it is open.
 Source: `struct unix_diag_req` and `struct unix_diag_msg` in include/uapi/linux/unix_diag.h.
 
 Invariants:
 - A socket that is not known to be measurable or harmless counts as output, and so does a failed query.
+- Writable memory that another program can map counts as output.
 """
 
 from __future__ import annotations
@@ -25,6 +26,8 @@ MAX_DESCRIPTORS = 1_024  # for each process, as in `read_sent_bytes`
 MIN_PAUSE_S = 0.001  # A connection within a data center lasts about this long.
 MAX_CPU_SHARE = 0.1
 _MAX_SOCKETS = 50_000
+# The kernel's names for memory that only a process's own descendants can share.
+_OWN_MEMORY = ("/dev/zero ", "/[aio] ")
 _LOG_DESCRIPTORS = frozenset({1, 2})
 _SOCK_DIAG = 4
 _BY_FAMILY = 20
@@ -49,7 +52,8 @@ class SocketWatch:
         while not self.may_send and time.monotonic() < end_s:
             before_s = time.thread_time()
             try:
-                self.may_send = self._has_unmeasurable_socket(pids)
+                is_first = self._known is None
+                self.may_send = self._has_unmeasurable_socket(pids) or (is_first and _shares_memory(pids))
             except OSError:
                 self.may_send = True
             time.sleep(max(MIN_PAUSE_S, (time.thread_time() - before_s) * (1 / MAX_CPU_SHARE - 1)))
@@ -63,6 +67,16 @@ class SocketWatch:
         logs = {inode for number, inode in sockets if number in _LOG_DESCRIPTORS}
         tcp = {*read_sent_bytes(pids), *(int(listener.inode) for listener in bound_sockets("TCP"))}
         return not inodes <= tcp | _list_harmless_unix_sockets(inodes, logs)
+
+
+def _shares_memory(pids: Collection[int]) -> bool:
+    """Return whether one of the processes can write to a mapped file or a shared memory segment."""
+    for pid in pids:
+        with suppress(*procfs.EXITED):
+            for mapping in procfs.read_mappings(pid):
+                if mapping.permissions in {"rw-s", "rwxs"} and not mapping.target.startswith(_OWN_MEMORY):
+                    return True
+    return False
 
 
 def _list_sockets(pids: Collection[int]) -> Iterator[tuple[int, int]]:

@@ -20,7 +20,7 @@ SAMPLE_S = 0.2
 IDLE_SAMPLES = 10
 # The server is the parent of the application, which repeats its step ten times a second.
 PROGRAM = """
-import os, resource, socket, sys, threading, time
+import mmap, os, resource, socket, sys, threading, time
 tcp = socket.create_server(("127.0.0.1", 0))
 udp = socket.socket(type=socket.SOCK_DGRAM)
 udp.bind(("127.0.0.1", 0))
@@ -61,6 +61,7 @@ sys.stdin.read()
 """
 UNIX_CLIENT = "s = socket.socket(socket.AF_UNIX); s.connect('sink')"
 LISTENERS = "s = socket.create_server(('127.0.0.1', 0)), socket.create_server('own', family=socket.AF_UNIX)"
+MAPPED_FILE = "f = os.memfd_create('rows'); os.truncate(f, 8); m = mmap.mmap(f, 8, access=mmap.ACCESS_{})"
 MANY_FILES = "resource.setrlimit(resource.RLIMIT_NOFILE, (2048, 2048)); [os.dup(0) for _ in range(1024)]"
 
 
@@ -95,7 +96,10 @@ async def count_idle_samples(pid: int) -> int:
         pytest.param("", "upload()", False, id="brief-tcp"),
         pytest.param("", "upload_in_child()", False, id="brief-command"),
         pytest.param(f"{MANY_FILES}; {UNIX_CLIENT}", "s.send(b'row')", False, id="many-descriptors"),
+        pytest.param(MAPPED_FILE.format("WRITE"), "m[:3] = b'row'", False, id="shared-memory"),
         pytest.param("", "", True, id="timer"),
+        pytest.param(MAPPED_FILE.format("READ"), "m[:3]", True, id="read-only-memory"),
+        pytest.param("m = mmap.mmap(-1, 8)", "m[:3] = b'row'", True, id="own-memory"),
         pytest.param("", "os.system(':')", True, id="command-without-socket"),
         pytest.param(LISTENERS, "", True, id="listeners"),
         pytest.param("a, b = socket.socketpair()", "a.send(b'x'); b.recv(1)", True, id="own-pair"),
