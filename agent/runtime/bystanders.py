@@ -47,7 +47,11 @@ class BystanderSearch:
             async with asyncio.timeout(FIND_BYSTANDERS.timeout_s), self._slots:
                 return await self._ask_owner(name)
         except (PeerUnavailableError, TimeoutError) as error:
-            _log.info("Cannot ask the owner of %s for the other users of its data: %r", name, error)
+            _log.info(
+                "Cannot ask the owner of %s for the other users of its data: %s",
+                name,
+                str(error) or "timed out",
+            )
             return []
 
     async def _ask_owner(self, name: HierarchyId) -> list[Bystander]:
@@ -75,5 +79,9 @@ class BystanderSearch:
                     if isinstance(kit, TerminatesBystanders):
                         found.update(await kit.find_bystanders(StopScope(members)))
         except (KitError, OSError, ValueError) as error:
-            _log.info("The search for other users of the data of %s is incomplete: %r", name, error)
+            _log.info(
+                "The search for other users of the data of %s is incomplete: %s",
+                name,
+                str(error) or "timed out",
+            )
         return sorted(found)[:MAX_BYSTANDERS]
