@@ -9,6 +9,7 @@ Invariants:
 - The check of a `track` resource runs on every node. Its failure makes the node ineligible
   (`agent.core.policy.tracking`), and never counts as a failure of the resource.
 - A failed resource that is left in service is healthy again only when its health check passes.
+- A failure that a health check found during maintenance does not count after it.
 - The default start timeout never shortens a start that may include crash recovery.
 - The restart of a running application gets no time for a warm-up, because that would delay its failover.
 - However many checks are due at once, the event loop can serve heartbeats between the starts of any two.
@@ -100,6 +101,7 @@ class HealthMonitor:
         self._longest_start_ms = longest_start_ms  # See `agent.executor.start_history`.
         self._on_responding = on_responding  # Called at the first error response while a start waits.
         self.in_service = False
+        self.in_maintenance = False
         # Whether the last action found the application running, with only its health check failing.
         self.runs_unhealthy = False
         self.dependency_may_recover = False  # Whether a dependency may still be recovering from a crash.
@@ -179,6 +181,12 @@ class HealthMonitor:
         """Run the check without an agent, and count its result as if the resource were in service."""
         self.verdict.check, self.in_service = await self.probe.run(), True
 
+    def follow_maintenance(self, *, is_active: bool) -> None:
+        """Discard a failure when maintenance ends, because the operator may just have repaired it."""
+        if self.in_maintenance and not is_active and self.check.health is Health.FAILED:
+            self.stop()
+        self.in_maintenance = is_active
+
     def stop(self) -> None:
         """Stop the periodic checks, and discard their results."""
         if self.task is not None:
@@ -250,6 +258,7 @@ class HealthChecks:
                         machine, tag, record.running.since
                     )
                 monitor.in_service = machine.state.goal is Goal.UP and _is_running(record)
+                monitor.follow_maintenance(is_active=machine.state.hands_off)
                 if (monitor.in_service or monitor.probe.tracked) is (monitor.task is not None):
                     continue
                 if monitor.task is not None:

@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 
 from agent.config.tables import ResourceTable
+from agent.core.effects import Severity
 from agent.executor import work_meter
 from agent.executor.probe import Probe, Symptom
 from agent.executor.work_meter import Work
@@ -107,5 +108,28 @@ def test_reload_excuses_only_a_default_timeout(unit, failure, setting, is_excuse
         unit.failure = failure
         await asyncio.sleep(12)
         assert bool(cluster["a"].notices("resource-failed")) != is_excused
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("is_repaired", [True, False])
+def test_end_of_maintenance_acts_only_on_a_new_result(unit, is_repaired):
+    def list_alarms(cluster):
+        return [
+            entry
+            for entry in cluster["a"].notices("resource-failed")
+            if entry.notice.severity is Severity.ALARM
+        ]
+
+    async def scenario(cluster):
+        await cluster.start(cluster_toml() + CHECK + 'health-check.interval = "10s"')
+        assert (await cluster["a"].kage("maintenance", "on", "app")).code == 0
+        unit.failure = "refused"
+        await cluster.until(lambda: cluster["a"].notices("resource-failed"), 60)
+        unit.failure = None if is_repaired else unit.failure
+        await cluster["a"].kage("maintenance", "off", "app")
+        await asyncio.sleep(1)
+        assert bool(list_alarms(cluster)) != is_repaired
+        assert not cluster["a"].notices("resource-unknown")
 
     simulate(scenario)
