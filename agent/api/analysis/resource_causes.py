@@ -160,8 +160,11 @@ def _identify(cause: Cause) -> tuple[str, str]:
 def _belongs_to(found: Cause, group: Sequence[Cause], view: HierarchyView) -> bool:
     """Return whether a finding is the same fault as the group's first one, or follows from the group."""
     lead = group[0]
-    if found.is_fact or _identify(found) == _identify(lead):
-        return _identify(found) == _identify(lead)
+    if _identify(found) == _identify(lead):
+        return True
+    # A read-only filesystem appears again under the path of each of its bind mounts.
+    if found.is_fact and not found.id == lead.id == causes.READ_ONLY:
+        return False
     if found.tag == lead.tag and (not lead.is_fact or found.id == causes.OBSERVED):
         return True
     return any(
@@ -203,13 +206,19 @@ def _add_fault(symptoms: Symptoms, group: Sequence[Cause], views: dict[str, Hier
         node = found.nodes[0]
         claim_failure(symptoms, fault, views[found.hierarchy], tag=found.tag, node=node)
         if found not in alike and not (found.id == causes.OBSERVED and found.tag == lead.tag):
-            fault.add_consequence(describe_diagnosis(found, views[found.hierarchy], [node]))
+            fault.add_consequence(_describe_consequence(found, group, views))
         if found.untried is not None:
             id_ = "untried" if found is lead and _blames_settings(lead, nodes) else "untried-restore"
             command = found.untried.restore_command
             fault.add_consequence(finding(id_, files=found.untried.files, node=node, command=command))
         _claim_readiness(symptoms, fault, views[found.hierarchy], node)
     _set_effect(symptoms, fault, lead, view)
+
+
+def _describe_consequence(found: Cause, group: Sequence[Cause], views: dict[str, HierarchyView]) -> Statement:
+    """Describe a finding beneath its group's cause. All findings of the same fact get the same statement."""
+    same = [other for other in group if _identify(other) == _identify(found)] if found.is_fact else [found]
+    return describe_diagnosis(same[0], views[same[0].hierarchy], sorted({other.nodes[0] for other in same}))
 
 
 def _set_effect(symptoms: Symptoms, fault: Fault, lead: Cause, view: HierarchyView) -> None:

@@ -355,6 +355,16 @@ def test_failure_of_a_dependent_is_listed_beneath_that_of_its_dependency() -> No
     assert [*map(statement_text, entry.consequences)] == ["cyss_cbgrn failed on db-01: no database"]
 
 
+@pytest.mark.parametrize(("id_", "entry_count"), [("read-only", 1), ("disk-full", 2)])
+def test_read_only_mount_is_listed_beneath_the_read_only_filesystem_that_it_needs(id_, entry_count) -> None:
+    tree = resources({DATABASE: FAILED, "cyss_cbgrn": FAILED})
+    diagnoses = [diagnosis("read-only", tag="cyss_cbgrn", path="/var/www"), diagnosis(id_, path="/srv")]
+    entries = health_of(replace(status(hierarchy(tree=tree)), diagnoses=diagnoses)).causes
+    assert len(entries) == entry_count
+    assert any("/srv" in cause_sentence(entry) for entry in entries)
+    assert "/var/www" in str(entries)
+
+
 def test_diagnosis_of_a_running_resource_is_no_cause() -> None:
     report = replace(lost_standby(), diagnoses=[diagnosis("disk-full", node, path="/srv") for node in NODES])
     assert sentences(report) == sentences(lost_standby())
