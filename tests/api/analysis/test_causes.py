@@ -357,8 +357,9 @@ def test_failure_of_a_dependent_is_listed_beneath_that_of_its_dependency() -> No
 
 @pytest.mark.parametrize(("id_", "entry_count"), [("read-only", 1), ("disk-full", 2)])
 def test_read_only_mount_is_listed_beneath_the_read_only_filesystem_that_it_needs(id_, entry_count) -> None:
-    tree = resources({DATABASE: FAILED, "cyss_cbgrn": FAILED})
-    diagnoses = [diagnosis("read-only", tag="cyss_cbgrn", path="/var/www"), diagnosis(id_, path="/srv")]
+    tree = resources("ISP", {DATABASE: FAILED, "cyss_cbgrn": FAILED})
+    mount = diagnosis("read-only", "db-02", "cyss_cbgrn", path="/var/www")
+    diagnoses = [mount, diagnosis(id_, "db-02", path="/srv")]
     entries = health_of(replace(status(hierarchy(tree=tree)), diagnoses=diagnoses)).causes
     assert len(entries) == entry_count
     assert any("/srv" in cause_sentence(entry) for entry in entries)
