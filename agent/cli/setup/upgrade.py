@@ -20,7 +20,7 @@ from agent.config.additions import RELEASED_VERSIONS, find_additions
 from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.system.manual import page
-from agent.system.text import sanitize
+from agent.system.text import sanitize, shell_word
 from recovery_kits.contract import Finding
 from recovery_kits.registry import kits
 
@@ -94,6 +94,10 @@ def _upgrade_warnings(status: StatusReport, active: ConfigReport, package: str, 
     kinds = {resource.kit for view in status.hierarchies for resource in view.resources}
     if not actions and kinds.isdisjoint(BALANCERS):
         return lines
+    if missing := sorted(kinds.difference(kits())):  # An unpacked package has only the built-in kits.
+        cause = f"this command lacks the kit {', '.join(missing)}"
+        command = f"pip --python {shell_word(sys.executable)} install --no-deps KIT_DIRECTORY"
+        return [*lines, f"The required actions cannot be checked, because {cause}. Add it with: {command}"]
     try:
         config = parse(active.text, Path(active.source), kits(), None)
     except ConfigError:  # The text may be masked, or come from a later release.

@@ -126,3 +126,13 @@ def test_upgrade_without_plan_option_exits_2(kage: Kage, capsys: pytest.CaptureF
         kage("upgrade")
     assert ended.value.code == 2
     assert "--plan" in capsys.readouterr().err
+
+
+def test_upgrade_plan_says_how_to_add_a_kit_that_the_unpacked_package_lacks(kage, agent, capsys):
+    view = hierarchy()
+    own = structs.replace(view.resources[0], kit="oracle")
+    agent.statuses = [status(structs.replace(view, resources=[own, *view.resources[1:]]))]
+    assert kage("upgrade", "--plan", "kagemusha_0.7.0-1+py3.11_amd64.deb") == 0
+    output = capsys.readouterr().out
+    assert "lacks the kit oracle. Add it with: pip --python " in output
+    assert "as root" not in output
