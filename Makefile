@@ -104,7 +104,7 @@ test-python: python ## Run `make test demo`, or ONLY some tests, on the last com
 	cd "$(OTHER)/clone" && ../bin/python requirements/prepare.py lint test && \
 		$(if $(ONLY),$(BY_TEST) -m "quick or slow" $(ONLY),$(MAKE) test demo)
 
-test-long: lab lab-database lab-mariadb lab-wordpress lab-mediawiki lab-selinux lab-stock mysql postgresql setup-test+slow ## Run or resume the long tests before a release (select with SLICE="nfs kits")
+test-long: lab lab-database lab-mariadb lab-wordpress lab-mediawiki lab-selinux lab-stock mysql postgresql setup-test+slow+long ## Run or resume the long tests before a release (select with SLICE="nfs kits")
 	$(PYTHON) -m tests.cluster.servers
 	$(PYTHON) -m tests.long $(SLICE) $(ARGS)
 
