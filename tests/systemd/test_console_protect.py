@@ -190,21 +190,21 @@ def test_browser_shows_mistakes_plan_progress_and_result(cluster, language):
         stopping = user.phrase("progress-stopping", units="app.service")
         user.page.locator(".run-steps").get_by_text(stopping).wait_for()
         user.inspect("running")
-        # systemd repeats a command that is killed in its downtime. The standby then lacks a setting.
-        standby.run("sh", "-c", "echo '# changed' >>/etc/systemd/system/app.service")
+        # systemd repeats a command that is killed in its downtime. The standby's port is then in use.
+        standby.run("systemd-run", "--unit=other", sys.executable, "-m", "http.server", "8000")
         active.run("systemctl", "kill", "--signal=KILL", UNIT)
         active.run("rm", "/run/hold")
         result = user.await_end()
         print(user.page.text_content(".run"))
         user.inspect("attention")
         assert user.text("run-needs-attention") in result
-        assert "kage ready app --copy" in result
+        assert "8000" in result
         assert "follow = true" in standby.run("cat", "/etc/kagemusha/cluster.toml")
         user.page.reload()
         assert user.await_end() == result
         assert GuidedSession(browser, url, print_link, language).await_end() == result
 
-        standby.run("sed", "-i", "$d", "/etc/systemd/system/app.service")
+        standby.run("systemctl", "stop", "other")
         user.open("repeat-run")
         assert user.submit({}) == {}
         user.open("apply-plan")
