@@ -132,7 +132,7 @@ signal.pause()
 _THROTTLE = f"""#!/bin/bash
 until pid=$(pgrep -f "^postgres: {VERSION}/$1: startup recovering"); do sleep 0.02; done
 SECONDS=0
-while ((SECONDS <= {WORK_S})) && kill -STOP "$pid"; do sleep 0.6; kill -CONT "$pid"; sleep 0.01; done
+while ((SECONDS <= {WORK_S})) && kill -STOP "$pid"; do sleep 1.2; kill -CONT "$pid"; sleep 0.01; done
 """
 FILES = {
     "/usr/local/bin/visitor": _VISITOR,

@@ -44,6 +44,7 @@ sys.exit(main())""",
 SETUP = f"""mv /srv/kage /usr/bin/kage
 mkdir -p /mnt/disk/mirror /mnt/disk/unused /srv/mirror /mnt/app {DATA}
 systemctl enable --now app.service"""
+OCCUPY_PORT = "systemd-run --unit=other --socket-property=ListenStream=0.0.0.0:8000 sleep infinity"
 DISKS = {"db-01": "/dev/none", "db-02": "/dev/${HOME}%n"}  # systemd must expand nothing.
 PROTECT = {"verb": "protect", "units": ["app"], "data": [DATA], "disks": DISKS, "vip": "10.1.0.10"}
 
@@ -191,7 +192,7 @@ def test_browser_shows_mistakes_plan_progress_and_result(cluster, language):
         user.page.locator(".run-steps").get_by_text(stopping).wait_for()
         user.inspect("running")
         # systemd repeats a command that is killed in its downtime. The standby's port is then in use.
-        standby.run("systemd-run", "--unit=other", sys.executable, "-m", "http.server", "8000")
+        shell(standby, OCCUPY_PORT)
         active.run("systemctl", "kill", "--signal=KILL", UNIT)
         active.run("rm", "/run/hold")
         result = user.await_end()
@@ -204,7 +205,7 @@ def test_browser_shows_mistakes_plan_progress_and_result(cluster, language):
         assert user.await_end() == result
         assert GuidedSession(browser, url, print_link, language).await_end() == result
 
-        standby.run("systemctl", "stop", "other")
+        standby.run("systemctl", "stop", "other.socket")
         user.open("repeat-run")
         assert user.submit({}) == {}
         user.open("apply-plan")
