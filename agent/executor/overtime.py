@@ -51,7 +51,6 @@ MIN_DISK_BYTES = 1 << 20  # Less than this in half of a timeout may be only the 
 # An idle process stays below both limits with its timers and the wake-ups of its threads.
 MIN_CPU_SHARE = 0.02
 MIN_WRITTEN_BYTES = 4_096
-SOCKET_TURN_S = 0.1  # The idle units of a node take turns of this length to have their sockets polled.
 MIN_LOAD_RATIO = 10  # An application that loads reads this many bytes from disk for each one that it writes.
 _STARTS = frozenset({Action.RESTORE, Action.RECOVER})
 
@@ -82,7 +81,6 @@ class ProgressWatch:
         self._written_bytes = 0  # The output since it last counted as progress.
         self._meter = WorkMeter()
         self._sockets = SocketWatch()
-        self._seems_idle = asyncio.Event()  # Set while only the unit's sockets can show that it works.
         self._disk_bytes = 0  # The disk I/O since the last sign of progress.
         self._loaded_bytes = 0  # The reads since then that the application's output does not explain.
 
@@ -98,9 +96,7 @@ class ProgressWatch:
         is_stop = self._action in REMOVALS
         is_idle = self._is_idle(work) and self._ignores_timers and workload.lacks_stop_timeout
         if is_idle and is_stop:
-            self._seems_idle.set()
-        else:
-            self._seems_idle.clear()
+            await asyncio.to_thread(self._sockets.inspect, self._meter.application_pids)
         self._disk_bytes += 0 if ignores_disk else work.disk_bytes
         if self._disk_bytes >= MIN_DISK_BYTES:
             self._disk_bytes = 0
@@ -108,15 +104,10 @@ class ProgressWatch:
         is_active = work.awaits_disk or (work.cpu_ns > 0 and (self._sockets.may_send or not is_idle))
         return workload.has_requested_time or (is_stop and is_active)
 
-    async def watch_sockets(self, turn: asyncio.Lock) -> None:
-        """Poll the sockets of a unit while it seems idle, until they show that it may be sending data.
-
-        The watches that share `turn` occupy only one worker thread.
-        """
-        while not self._sockets.may_send:
-            await self._seems_idle.wait()
-            async with turn:
-                await asyncio.to_thread(self._sockets.poll, self._meter.application_pids, SOCKET_TURN_S)
+    async def close(self) -> None:
+        """Release the counters that the samples of a stop may have attached to the application."""
+        if self._ignores_timers and self._action in REMOVALS:
+            await asyncio.to_thread(self._sockets.close)
 
     def _has_loaded(self, work: Work) -> bool:
         """Return whether the application has read enough data that it has not passed on to its clients."""
@@ -184,7 +175,6 @@ class Overtime(PlannedStops):
         self._last_messages = dict[Tag, str]()  # Each lasts from a slow stop through its forced stop.
         self._idle = set[Tag]()  # The resources whose stop has just timed out without any progress.
         self._terminations = TerminationLog(emit)
-        self._socket_turn = asyncio.Lock()
 
     def after_step(self, context: NodeContext) -> None:
         """Use the core's current state for the decisions that follow."""
@@ -303,9 +293,8 @@ class Overtime(PlannedStops):
         timeout_s = request.limit_ms / 1_000
         latest_s = clock() + action.max_ms / 1_000
         progress = ProgressWatch(request.action, ignores_timers=self._ignores_timers(request.hierarchy))
-        async with asyncio.TaskGroup() as group:
-            group.create_task(progress.watch_sockets(self._socket_turn))
-            await asyncio.sleep(timeout_s / 2)
+        await asyncio.sleep(timeout_s / 2)
+        try:
             while True:
                 is_only_logging = request.action is Action.RECOVER and await serves_only_others()
                 has_progressed = await progress.has_progressed(
@@ -316,6 +305,8 @@ class Overtime(PlannedStops):
                     action.progress_until_s = clock() + timeout_s / 2
                     action.granted_until_s = min(action.progress_until_s, latest_s)
                 await asyncio.sleep(timeout_s / SAMPLES_PER_TIMEOUT)
+        finally:
+            await progress.close()
 
     async def follow_stop(self, tag: Tag, kit: ShowsWorkload) -> None:
         """Track the last message of a planned stop, and show the stop once it is slow, until cancelled."""

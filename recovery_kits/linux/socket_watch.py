@@ -5,6 +5,7 @@ Source: `struct unix_diag_req` and `struct unix_diag_msg` in include/uapi/linux/
 
 Invariants:
 - A socket that is not known to be measurable or harmless counts as output, and so does a failed query.
+- A socket that is opened after the first inspection counts as output, however briefly it exists.
 - Writable memory that another program can map counts as output.
 """
 
@@ -12,19 +13,18 @@ from __future__ import annotations
 
 import socket
 import struct
-import time
+import threading
 from collections.abc import Collection, Iterator
 from contextlib import suppress
-from itertools import islice
+from itertools import chain, islice
 
 from agent.system import procfs
 from recovery_kits.linux.netlink import DUMP, as_u32, attributes, responses
 from recovery_kits.linux.sent_bytes import read_sent_bytes
+from recovery_kits.linux.socket_counter import SocketCounter
 from recovery_kits.linux.sockets import bound_sockets
 
 MAX_DESCRIPTORS = 1_024  # for each process, as in `read_sent_bytes`
-MIN_PAUSE_S = 0.001  # A connection within a data center lasts about this long.
-MAX_CPU_SHARE = 0.1
 _MAX_SOCKETS = 50_000
 # The kernel's names for memory that only a process's own descendants can share.
 _OWN_MEMORY = ("/dev/zero ", "/[aio] ")
@@ -44,29 +44,54 @@ class SocketWatch:
 
     def __init__(self) -> None:
         self.may_send = False
-        self._known: set[int] | None = None  # The inodes at the first poll.
+        self._counter = SocketCounter()
+        self._lock = threading.Lock()  # An inspection continues in its thread after its task is cancelled.
 
-    def poll(self, pids: Collection[int], duration_s: float) -> None:
-        """Inspect the processes repeatedly, until a finding or for `duration_s`. Performs blocking I/O."""
-        end_s = time.monotonic() + duration_s
-        while not self.may_send and time.monotonic() < end_s:
-            before_s = time.thread_time()
+    def inspect(self, pids: Collection[int]) -> None:
+        """Search the processes' current state, and their calls since the first inspection. May block."""
+        with self._lock:
             try:
-                is_first = self._known is None
-                self.may_send = self._has_unmeasurable_socket(pids) or (is_first and _shares_memory(pids))
+                self.may_send = self.may_send or self._has_unmeasurable_output(pids)
             except OSError:
                 self.may_send = True
-            time.sleep(max(MIN_PAUSE_S, (time.thread_time() - before_s) * (1 / MAX_CPU_SHARE - 1)))
+            if self.may_send:
+                self._counter.close()
 
-    def _has_unmeasurable_socket(self, pids: Collection[int]) -> bool:
-        sockets = list(_list_sockets(pids))
-        inodes = {inode for _, inode in sockets}
-        if self._known is not None:
-            return not inodes <= self._known  # A new connection may close before its counter is read.
-        self._known = inodes
-        logs = {inode for number, inode in sockets if number in _LOG_DESCRIPTORS}
-        tcp = {*read_sent_bytes(pids), *(int(listener.inode) for listener in bound_sockets("TCP"))}
-        return not inodes <= tcp | _list_harmless_unix_sockets(inodes, logs)
+    def close(self) -> None:
+        """End the search, after which any output is possible. May block."""
+        with self._lock:
+            self.may_send = True
+            self._counter.close()
+
+    def _has_unmeasurable_output(self, pids: Collection[int]) -> bool:
+        threads = _list_threads(pids)
+        # The counting starts before the sockets are listed, so that no socket escapes both.
+        self._counter.attach(chain.from_iterable(threads.values()))
+        # A new connection may close before the number of its sent bytes is read.
+        return self._counter.has_opened_socket() or _has_unmeasurable_socket(threads) or _shares_memory(pids)
+
+
+def _list_threads(pids: Collection[int]) -> dict[int, list[int]]:
+    """Return the threads of the processes and their descendants by PID. A script sends through commands."""
+    threads = dict[int, list[int]]()
+    pending = set(pids)
+    while pending:
+        pid = pending.pop()
+        threads[pid] = []
+        with suppress(*procfs.EXITED):
+            threads[pid] = procfs.list_threads(pid)
+        for thread in threads[pid]:
+            with suppress(*procfs.EXITED):
+                pending.update(set(procfs.list_children(pid, thread)) - threads.keys())
+    return threads
+
+
+def _has_unmeasurable_socket(pids: Collection[int]) -> bool:
+    sockets = list(_list_sockets(pids))
+    inodes = {inode for _, inode in sockets}
+    logs = {inode for number, inode in sockets if number in _LOG_DESCRIPTORS}
+    tcp = {*read_sent_bytes(pids), *(int(listener.inode) for listener in bound_sockets("TCP"))}
+    return not inodes <= tcp | _list_harmless_unix_sockets(inodes, logs)
 
 
 def _shares_memory(pids: Collection[int]) -> bool:
@@ -80,21 +105,12 @@ def _shares_memory(pids: Collection[int]) -> bool:
 
 
 def _list_sockets(pids: Collection[int]) -> Iterator[tuple[int, int]]:
-    """Yield the descriptor and the inode of each socket of the processes and their descendants.
-
-    A script may send its data with brief commands. Raise OSError if the list would be incomplete.
-    """
-    pending = set(pids)
-    visited = set[int]()
-    while pending:
-        pid = pending.pop()
-        visited.add(pid)
+    """Yield the descriptor and the inode of each socket. Raise OSError if the list would be incomplete."""
+    for pid in pids:
         with suppress(*procfs.EXITED):
             for number, target in _read_descriptors(pid):
                 if target.startswith("socket:["):
                     yield number, int(target.removeprefix("socket:[").removesuffix("]"))
-            for thread in procfs.list_threads(pid):
-                pending.update(set(procfs.list_children(pid, thread)) - visited)
 
 
 def _read_descriptors(pid: int) -> list[tuple[int, str]]:

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import resource
+import socket
 import subprocess
 import sys
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -12,9 +16,11 @@ import pytest
 from agent.core.enums import Action
 from agent.executor import overtime
 from agent.executor.overtime import ProgressWatch
+from recovery_kits.linux import socket_counter
 from recovery_kits.sdk.workload import ShowsWorkload, Workload
+from tests.support.capabilities import TRACEPOINTS, needs
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, needs(TRACEPOINTS)]
 
 SAMPLE_S = 0.2
 IDLE_SAMPLES = 10
@@ -39,11 +45,24 @@ def upload_in_child():
         os._exit(0)
     os.wait()
 
+def send_datagram():
+    with socket.socket(type=socket.SOCK_DGRAM) as brief:
+        brief.sendto(b"row", udp_address)
+
+def send_datagram_once():
+    while not os.path.exists("observed"):
+        time.sleep(0.1)
+    send_datagram()
+
+def answer_once():
+    listener = socket.create_server("own", family=socket.AF_UNIX)
+    threading.Thread(target=lambda: listener.accept()[0].close(), daemon=True).start()
+    return listener
+
 def acknowledge():
     while True:
         with tcp.accept()[0] as connection:
             connection.recv(3)
-            time.sleep(0.005)
 
 if os.fork() == 0:
     for inherited in (tcp, udp, unix, journal):
@@ -62,6 +81,8 @@ sys.stdin.read()
 UNIX_CLIENT = "s = socket.socket(socket.AF_UNIX); s.connect('sink')"
 LISTENERS = "s = socket.create_server(('127.0.0.1', 0)), socket.create_server('own', family=socket.AF_UNIX)"
 MAPPED_FILE = "f = os.memfd_create('rows'); os.truncate(f, 8); m = mmap.mmap(f, 8, access=mmap.ACCESS_{})"
+ONCE = "if os.path.exists('observed') and 'done' not in globals(): done = {}"
+FAILED_ACCEPT = "try: s[0].accept()\nexcept BlockingIOError: pass"
 MANY_FILES = "resource.setrlimit(resource.RLIMIT_NOFILE, (2048, 2048)); [os.dup(0) for _ in range(1024)]"
 
 
@@ -73,17 +94,38 @@ class StoppingUnit(ShowsWorkload):
         return Workload([self._pid], lacks_stop_timeout=True)
 
 
-async def count_idle_samples(pid: int) -> int:
-    """Return how many of the last `IDLE_SAMPLES` samples of a stop show no progress."""
-    progress = ProgressWatch(Action.REMOVE, ignores_timers=True)
-    unit = StoppingUnit(pid)
-    watching = asyncio.create_task(progress.watch_sockets(asyncio.Lock()))
-    results = list[bool]()
-    for _ in range(2 * IDLE_SAMPLES):
-        results.append(await progress.has_progressed(unit))
-        await asyncio.sleep(SAMPLE_S)
-    watching.cancel()
-    return results[IDLE_SAMPLES:].count(False)
+@pytest.fixture(autouse=True)
+def ignore_cpu_time(monkeypatch):
+    monkeypatch.setattr(overtime, "MIN_CPU_SHARE", 0.5)  # Only the sockets may decide, even on a slow host.
+
+
+@contextmanager
+def run_application(directory: Path, setup: str = "", step: str = ""):
+    """Run the program, and yield the PID of its application."""
+    command = [sys.executable, "-IS", "-c", PROGRAM, setup, step]
+    with subprocess.Popen(command, cwd=directory, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as server:
+        yield int(server.stdout.readline())
+
+
+def seems_idle(pid: int, once_idle=lambda: None) -> bool:
+    """Return whether most of the last samples of a stop show no progress. Call `once_idle` early on."""
+
+    async def sample() -> list[bool]:
+        progress = ProgressWatch(Action.REMOVE, ignores_timers=True)
+        results = list[bool]()
+        for _ in range(2 * IDLE_SAMPLES):
+            results.append(await progress.has_progressed(StoppingUnit(pid)))
+            if not results[-1] and results.count(False) == 3:
+                once_idle()
+            await asyncio.sleep(SAMPLE_S)
+        await progress.close()
+        return results
+
+    # A busy host may keep a process from running, or block it, during some samples.
+    is_idle = asyncio.run(sample())[IDLE_SAMPLES:].count(False) > IDLE_SAMPLES / 2
+    descriptors = [path for path in Path("/proc/self/fd").iterdir() if path.exists()]
+    assert "anon_inode:[perf_event]" not in map(os.readlink, descriptors)
+    return is_idle
 
 
 @pytest.mark.parametrize(
@@ -102,15 +144,49 @@ async def count_idle_samples(pid: int) -> int:
         pytest.param("m = mmap.mmap(-1, 8)", "m[:3] = b'row'", True, id="own-memory"),
         pytest.param("", "os.system(':')", True, id="command-without-socket"),
         pytest.param(LISTENERS, "", True, id="listeners"),
+        pytest.param(f"{LISTENERS}; s[0].setblocking(False)", FAILED_ACCEPT, True, id="no-client"),
         pytest.param("a, b = socket.socketpair()", "a.send(b'x'); b.recv(1)", True, id="own-pair"),
         pytest.param("s = socket.create_connection(tcp_address)", "", True, id="silent-tcp"),
     ],
 )
-def test_unit_is_idle_only_if_it_cannot_be_sending(tmp_path: Path, monkeypatch, setup, step, is_idle) -> None:
-    monkeypatch.setattr(overtime, "MIN_CPU_SHARE", 0.5)  # Only the sockets may decide, even on a slow host.
-    command = [sys.executable, "-IS", "-c", PROGRAM, setup, step]
-    with subprocess.Popen(command, cwd=tmp_path, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as server:
-        pid = int(server.stdout.readline())
-        idle_samples = asyncio.run(count_idle_samples(pid))
-    # A busy host may keep a process from running, or block it, during some samples.
-    assert (idle_samples > IDLE_SAMPLES / 2) == is_idle
+def test_unit_is_idle_only_if_it_cannot_be_sending(tmp_path: Path, setup, step, is_idle) -> None:
+    with run_application(tmp_path, setup, step) as pid:
+        assert seems_idle(pid) == is_idle
+
+
+@pytest.mark.parametrize(
+    ("setup", "step"),
+    [
+        pytest.param("", ONCE.format("send_datagram()"), id="main-thread"),
+        pytest.param("threading.Thread(target=send_datagram_once, daemon=True).start()", "", id="old-thread"),
+        pytest.param("", ONCE.format("threading.Thread(target=send_datagram).start()"), id="new-thread"),
+        pytest.param("", ONCE.format("upload_in_child()"), id="new-process"),
+    ],
+)
+def test_single_brief_socket_shows_that_unit_is_not_idle(tmp_path: Path, setup, step) -> None:
+    with run_application(tmp_path, setup, step) as pid:
+        assert not seems_idle(pid, (tmp_path / "observed").touch)
+
+
+def test_single_brief_client_shows_that_unit_is_not_idle(tmp_path: Path, monkeypatch) -> None:
+    def connect() -> None:
+        with socket.socket(socket.AF_UNIX) as client:
+            client.connect("own")
+
+    monkeypatch.chdir(tmp_path)
+    with run_application(tmp_path, "s = answer_once()") as pid:
+        assert not seems_idle(pid, connect)
+
+
+def test_unit_is_not_idle_if_kernel_cannot_count_sockets(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(socket_counter, "_find_tracepoint", lambda: 0xFFFF)
+    with run_application(tmp_path) as pid:
+        assert not seems_idle(pid)
+
+
+def test_unit_is_not_idle_if_its_counters_would_exhaust_descriptors(tmp_path: Path, monkeypatch) -> None:
+    limit = 2 * (max(int(path.name) for path in Path("/proc/self/fd").iterdir()) + 50)
+    threads = f"[threading.Thread(target=time.sleep, args=[60], daemon=True).start() for _ in range({limit})]"
+    monkeypatch.setattr(resource, "getrlimit", lambda _kind: (limit, limit))
+    with run_application(tmp_path, threads) as pid:
+        assert not seems_idle(pid)

@@ -87,7 +87,7 @@ def application(monkeypatch):
             *(seconds * rate for rate in rates), application.is_blocked, written_bytes, read_bytes=read_bytes
         )
 
-    def poll_sockets(watch, _pids, _duration_s):
+    def inspect_sockets(watch, _pids):
         watch.may_send = application.may_send
 
     def core_limits(table, original=ResourceTable.core_limits):
@@ -96,7 +96,7 @@ def application(monkeypatch):
     monkeypatch.setattr("tests.support.virtual_cluster.system.VirtualKit", ObservedKit)
     monkeypatch.setattr("agent.cli.common.polling.POLL_INTERVAL_S", 1.0)
     monkeypatch.setattr(work_meter, "_read_counters", read_counters)
-    monkeypatch.setattr(SocketWatch, "poll", poll_sockets)
+    monkeypatch.setattr(SocketWatch, "inspect", inspect_sockets)
     monkeypatch.setattr(ResourceTable, "core_limits", core_limits)
     return application
 
