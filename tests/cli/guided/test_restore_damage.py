@@ -30,6 +30,13 @@ def shell(script):
     return subprocess.run(script, shell=True, check=True, capture_output=True, text=True).stdout.strip()
 
 
+def unmount(root):
+    """Release a filesystem, even if a concurrent test has copied its mount into a new namespace."""
+    shell(f"umount {root}")
+    root.rmdir()  # This detaches the mount in every other namespace.
+    root.mkdir()
+
+
 @pytest.fixture
 def disk(tmp_path):
     """Yield a loop device and a directory on which it may be mounted."""
@@ -46,7 +53,7 @@ def test_new_filesystem_has_its_marker_at_the_first_mount(disk, filesystem):
     for write in (formatting.require_unused, formatting.erase):
         with pytest.raises(OSError, match="busy"):
             write(device)
-    shell(f"umount {root}")
+    unmount(root)
     formatting.erase(device)
     assert shell(f"mount {device} {root} || echo refused") == "refused"
     formatting.create(device, filesystem, {MARKER: b"", JOURNAL: b"{}"}, [Path("db/wal")], inodes=30_000)
@@ -69,7 +76,8 @@ def test_failure_names_the_fresh_filesystem_and_stops_nothing(disk, make_world, 
     elif damage == "read-only":
         shell(f"mount -o remount,ro {root}")
     else:
-        shell(f"umount {root}; debugfs -w -R 'clri {damage}' {device}; mount {device} {root}")
+        unmount(root)
+        shell(f"debugfs -w -R 'clri {damage}' {device}; mount {device} {root}")
     world = make_world()
     world.backup = command.copies.below(world.folder / "restore/shop.backup", root)
     world.backup.mkdir(parents=True)
