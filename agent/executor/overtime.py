@@ -8,7 +8,7 @@ Invariants:
 - A start needs disk I/O or a request for more time, because a process that spins also uses the CPU.
 - For a stop, any activity of the application is enough, because killing it loses data. The exception is the
   timer of an idle unit that has neither a stop timeout nor storage that moves.
-- A unit is idle only on evidence: once it has had a socket whose output cannot be measured, it never is.
+- A unit is idle only on evidence: once it may have passed any data on, it never is.
 - The disk I/O of a recovered server that answers clients, but not its check, is only its access log.
 - An application that answers 503 must read far more than it writes, because it may be serving other pages.
 - An action without progress times out exactly as it would without this module.
@@ -36,7 +36,7 @@ from agent.executor.work_meter import Work, WorkMeter
 from agent.system.clock import boottime_ms
 from agent.system.conditions import Conditions
 from recovery_kits import registry
-from recovery_kits.linux.socket_watch import SocketWatch
+from recovery_kits.linux.output_watch import OutputWatch
 from recovery_kits.sdk.bystanders import Bystander
 from recovery_kits.sdk.traces import LeavesTraces, Traces
 from recovery_kits.sdk.workload import PlannedStops, ShowsWorkload
@@ -48,9 +48,7 @@ MIN_LOG_INTERVAL_S = 2.0
 MAX_LOG_INTERVAL_S = 30.0
 SLOW_STOP_S = 8.0  # From then on, the status and the waiting command show a planned stop.
 MIN_DISK_BYTES = 1 << 20  # Less than this in half of a timeout may be only the log of a retry loop.
-# An idle process stays below both limits with its timers and the wake-ups of its threads.
-MIN_CPU_SHARE = 0.02
-MIN_WRITTEN_BYTES = 4_096
+MIN_CPU_SHARE = 0.02  # An idle process stays below this with its timers.
 MIN_LOAD_RATIO = 10  # An application that loads reads this many bytes from disk for each one that it writes.
 _STARTS = frozenset({Action.RESTORE, Action.RECOVER})
 
@@ -78,9 +76,8 @@ class ProgressWatch:
         self._action = action
         self._ignores_timers = ignores_timers
         self._sampled_at_s = time.monotonic()
-        self._written_bytes = 0  # The output since it last counted as progress.
         self._meter = WorkMeter()
-        self._sockets = SocketWatch()
+        self._output = OutputWatch()
         self._disk_bytes = 0  # The disk I/O since the last sign of progress.
         self._loaded_bytes = 0  # The reads since then that the application's output does not explain.
 
@@ -96,18 +93,18 @@ class ProgressWatch:
         is_stop = self._action in REMOVALS
         is_idle = self._is_idle(work) and self._ignores_timers and workload.lacks_stop_timeout
         if is_idle and is_stop:
-            await asyncio.to_thread(self._sockets.inspect, self._meter.application_pids)
+            await asyncio.to_thread(self._output.inspect, self._meter.application_pids)
         self._disk_bytes += 0 if ignores_disk else work.disk_bytes
         if self._disk_bytes >= MIN_DISK_BYTES:
             self._disk_bytes = 0
             return True
-        is_active = work.awaits_disk or (work.cpu_ns > 0 and (self._sockets.may_send or not is_idle))
+        is_active = work.awaits_disk or (work.cpu_ns > 0 and (self._output.may_send or not is_idle))
         return workload.has_requested_time or (is_stop and is_active)
 
     async def close(self) -> None:
         """Release the counters that the samples of a stop may have attached to the application."""
         if self._ignores_timers and self._action in REMOVALS:
-            await asyncio.to_thread(self._sockets.close)
+            await asyncio.shield(asyncio.to_thread(self._output.close))
 
     def _has_loaded(self, work: Work) -> bool:
         """Return whether the application has read enough data that it has not passed on to its clients."""
@@ -121,11 +118,8 @@ class ProgressWatch:
         """Return whether a sample shows neither writes, nor a wait for a disk, nor appreciable CPU time."""
         elapsed_s = time.monotonic() - self._sampled_at_s
         self._sampled_at_s += elapsed_s
-        self._written_bytes += work.written_bytes
-        if self._written_bytes >= MIN_WRITTEN_BYTES:
-            self._written_bytes = 0
-            return False
-        return not (work.disk_bytes or work.is_blocked or work.cpu_ns / 1e9 >= MIN_CPU_SHARE * elapsed_s)
+        is_computing = work.cpu_ns / 1e9 >= MIN_CPU_SHARE * elapsed_s
+        return not (work.disk_bytes or work.written_bytes or work.is_blocked or is_computing)
 
 
 @dataclass

@@ -23,7 +23,7 @@ from agent.executor.work_meter import Work
 from agent.notify import notifier
 from agent.services.diagnosis.investigation import Investigator
 from recovery_kits.contract import Check
-from recovery_kits.linux.socket_watch import SocketWatch
+from recovery_kits.linux.output_watch import OutputWatch
 from recovery_kits.sdk.traces import LeavesTraces, Traces
 from recovery_kits.sdk.workload import ShowsWorkload, Workload
 from tests.api.incidents.test_incidents import PAGER, Pager
@@ -87,7 +87,7 @@ def application(monkeypatch):
             *(seconds * rate for rate in rates), application.is_blocked, written_bytes, read_bytes=read_bytes
         )
 
-    def inspect_sockets(watch, _pids):
+    def inspect_output(watch, _pids):
         watch.may_send = application.may_send
 
     def core_limits(table, original=ResourceTable.core_limits):
@@ -96,7 +96,7 @@ def application(monkeypatch):
     monkeypatch.setattr("tests.support.virtual_cluster.system.VirtualKit", ObservedKit)
     monkeypatch.setattr("agent.cli.common.polling.POLL_INTERVAL_S", 1.0)
     monkeypatch.setattr(work_meter, "_read_counters", read_counters)
-    monkeypatch.setattr(SocketWatch, "inspect", inspect_sockets)
+    monkeypatch.setattr(OutputWatch, "inspect", inspect_output)
     monkeypatch.setattr(ResourceTable, "core_limits", core_limits)
     return application
 
@@ -299,12 +299,11 @@ def test_start_outlasts_default_timeout_only_with_progress(application, behaviou
     ("defaults", "behaviour", "is_killed"),
     [
         pytest.param("0.7", {}, True, id="timer"),
-        pytest.param("0.7", {"written_bytes": 80}, True, id="wake-ups"),
         pytest.param("0.6", {}, False, id="older-defaults"),
         pytest.param("0.7", {"has_storage": True}, False, id="storage"),
         pytest.param("0.7", {"lacks_stop_timeout": False}, False, id="own-timeout"),
         pytest.param("0.7", {"disk_bytes": 4_096}, False, id="slow-save"),
-        pytest.param("0.7", {"written_bytes": 4_096}, False, id="slow-upload"),
+        pytest.param("0.7", {"written_bytes": 80}, False, id="slow-upload"),
         pytest.param("0.7", {"may_send": True}, False, id="unmeasurable-upload"),
         pytest.param("0.7", {"may_send": True, "cpu_ns": 0}, True, id="frozen-with-socket"),
         pytest.param("0.7", {"is_blocked": True}, False, id="slow-disk"),

@@ -1,7 +1,7 @@
-"""Lets the kernel count the sockets that threads open or accept, however briefly those sockets exist.
+"""Lets the kernel count the system calls of threads, except for the passive calls.
 
-Each thread gets a performance counter for the tracepoint at the end of its system calls. The threads and
-processes that it creates inherit the counter, unless they execute a set-user-ID program.
+Each thread gets a performance counter for the tracepoint at the end of its system calls. A new thread or
+process needs no counter of its own to be noticed, because the call that creates it is counted.
 Source: `struct perf_event_attr` in include/uapi/linux/perf_event.h.
 
 Invariants:
@@ -22,21 +22,19 @@ from functools import cache
 from pathlib import Path
 
 from agent.system import syscalls
+from recovery_kits.linux.passive_calls import list_passive_calls
 
-# The numbers of socket(2), accept(2), accept4(2) and io_uring_enter(2), which can do the work of the others.
-_CALLS = {"x86_64": (41, 43, 288, 426), "aarch64": (198, 202, 242, 426)}
 _TRACEFS = Path("/sys/kernel/tracing")
 _TRACEPOINT_ID = "events/raw_syscalls/sys_exit/id"
 _ATTRIBUTES = struct.Struct("=IIQ24xQ16x")  # type, size, tracepoint and flags
 _COUNT = struct.Struct("=Q")
 _TYPE_TRACEPOINT = 2
 _DISABLED = 1
-_INHERIT = 2
 _IOC_ENABLE = 0x2400
 _IOC_SET_FILTER = 0x4008_2406
 
 
-class SocketCounter:
+class CallCounter:
     """The counters of a group of threads. All methods perform blocking I/O."""
 
     def __init__(self) -> None:
@@ -48,8 +46,8 @@ class SocketCounter:
             with suppress(ProcessLookupError):
                 self._counters[thread] = _open_counter(thread)
 
-    def has_opened_socket(self) -> bool:
-        """Return whether a thread, or a descendant of it, has obtained a socket since it was attached."""
+    def has_counted(self) -> bool:
+        """Return whether a thread has completed a call that is not passive since it was attached."""
         return any(_COUNT.unpack(os.read(counter, _COUNT.size))[0] for counter in self._counters.values())
 
     def close(self) -> None:
@@ -59,13 +57,10 @@ class SocketCounter:
 
 
 def _open_counter(thread: int) -> int:
-    """Return the descriptor of a running counter for the successful calls of a thread."""
-    if (calls := _CALLS.get(os.uname().machine)) is None:
-        raise OSError(errno.ENOSYS, "the system calls of this architecture are unknown")
-    condition = "ret >= 0 && ({})".format(" || ".join(f"id == {call}" for call in calls))
-    attributes = _ATTRIBUTES.pack(
-        _TYPE_TRACEPOINT, _ATTRIBUTES.size, _find_tracepoint(), _DISABLED | _INHERIT
-    )
+    """Return the descriptor of a running counter for the calls of a thread."""
+    # The return from a signal handler has a negative number.
+    condition = " && ".join(["id >= 0", *(f"id != {call}" for call in list_passive_calls())])
+    attributes = _ATTRIBUTES.pack(_TYPE_TRACEPOINT, _ATTRIBUTES.size, _find_tracepoint(), _DISABLED)
     counter = syscalls.perf_event_open(attributes, thread)
     try:
         if counter >= resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2:
