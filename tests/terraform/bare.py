@@ -82,7 +82,7 @@ def red_hat(folder: Path) -> BareSystem:
     """Build a Debian image with dnf that identifies itself as RHEL and requires signed local packages."""
     tree, world, specs = folder / "root", folder / "world", folder / "specs"
     specs.mkdir()
-    others = {package: (f"usr/share/{package}", "") for package in ("mdadm", "xfsprogs")}
+    others = {"mdadm": ("usr/sbin/mdadm", "#!/bin/sh\n"), "xfsprogs": ("usr/share/xfsprogs", "")}
     for name, (path, content) in (STUB_FILES | others).items():
         text = SPEC.format(name=Path(name).name, brings=path, content=content)
         (specs / f"{Path(name).name}.spec").write_text(text)
