@@ -37,6 +37,7 @@ RELEASED_VERSIONS: dict[tuple[int, ...], int] = {
     (0, 4): 4,
     (0, 5): 5,
     (0, 6): 6,
+    (0, 7): 7,
 }
 
 

@@ -21,6 +21,7 @@ VERSIONS = {
     "05dac57c": "0.4.0",
     "f90a3c59": "0.5.0",
     "439d0f86": "0.6.0",
+    "298fcbfc": "0.7.0",
 }
 RELEASED = tuple(VERSIONS)
 PREVIOUS_RELEASE = RELEASED[-1]  # The upgrade tests start from this release.
