@@ -13,7 +13,7 @@ from agent.core.authority.quorum import QuorumBased
 from agent.core.authority.state import ElectionState
 from agent.core.deadlines import Deadlines
 from agent.core.effects import CancelAction, DurableState, Effect, PeerVersion
-from agent.core.enums import PeerStanding, Quorum
+from agent.core.enums import Fencing, PeerStanding, Quorum
 from agent.core.events import HeartbeatHeard
 from agent.core.ids import FOREVER, NEVER, ActionId, HierarchyId, Instant, NodeId, Tag, later
 from agent.core.initial_state import first_register, new_hierarchy_state
@@ -127,7 +127,11 @@ class NodeContext:
         )
         self.machines = {
             spec.name: HierarchyMachine(
-                spec, state.hierarchies[spec.name], new_action=self._next_action_id, deadlines=self.deadlines
+                spec,
+                state.hierarchies[spec.name],
+                new_action=self._next_action_id,
+                deadlines=self.deadlines,
+                awaits_fencing=self.awaits_fencing,
             )
             for spec in cluster.hierarchies
         }
@@ -264,6 +268,7 @@ class NodeContext:
                 if record.left_failed
             ),
             boot_probes=self.pending_boot_probes(),
+            served_unfenced=tuple(name for name, hierarchy in active if hierarchy.past.served_unfenced),
         )
 
     def pending_boot_probes(self) -> tuple[Tag, ...]:
@@ -362,6 +367,17 @@ class NodeContext:
         """
         hierarchy = self.machines[name].state
         return None if hierarchy.settled else later(hierarchy.begun, self.state.cluster.startup_grace_ms)
+
+    def awaits_fencing(self, name: HierarchyId) -> bool:
+        """Return whether this node may start no resource of the hierarchy until a former owner is fenced.
+
+        An owner that was already serving when fencing became required is exempt until the hierarchy stops.
+        """
+        return (
+            self.state.cluster.fencing is Fencing.REQUIRED
+            and bool(self.authority.register(name).suspects)
+            and not self.state.hierarchies[name].past.served_unfenced
+        )
 
     # Leases and the self-fence deadline
 

@@ -105,6 +105,7 @@ class DurableState:
     maintenance_timers: tuple[MaintenanceTimer, ...] = ()
     definitions: tuple[KnownDefinition, ...] = ()
     boot_probes: tuple[Tag, ...] = ()  # resources that may have started at boot; see `standby_probes`
+    served_unfenced: tuple[HierarchyId, ...] = ()  # see `RunHistory.served_unfenced`
 
 
 @dataclass(frozen=True)

@@ -158,6 +158,7 @@ def _mark_possibly_running(
         untried=all(record.added for record in hierarchy.resources.values()),
         in_part=True,
         was_up=register.owner == me or register.hierarchy not in durable.came_up,
+        served_unfenced=register.owner == me and register.hierarchy in durable.served_unfenced,
     )
 
 

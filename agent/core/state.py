@@ -257,6 +257,8 @@ class RunHistory:
     in_part: bool = False
     was_up: bool = False  # an agent has started it, or begun to, on this host since boot
     unknown: bool = False  # this node lost its state, so an agent may have started it without a record
+    # It has been in service here since a takeover that did not require the former owner to be fenced.
+    served_unfenced: bool = False
 
 
 @dataclass

@@ -12,13 +12,14 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple
 
-from agent.core.enums import Quorum
+from agent.core.enums import Action, Fencing, Outcome, Quorum
 from agent.core.events import Event
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import BringInService, Maintain, Maintenance, TakeOutOfService, VoteRequest
 from agent.core.model import Cluster, CommPath, Heartbeat, Hierarchy, Resource
 from agent.core.protocol_version import FIRST_VERSION
 from tests.simulated.machine import Agent, Machine
+from tests.simulated.script import ScriptedResult
 from tests.simulated.setting import Setting
 from tests.simulated.violation import ViolationError
 from tests.simulated.world import World
@@ -397,6 +398,20 @@ def owner_receives_vote_request() -> Scenario:
     return scene
 
 
+def adopted_resource_fails_before_fencing() -> Scenario:
+    """Restart a new owner's agent, whose check the unfenced former owner answers once."""
+    scene = Scenario(cluster=replace(CLUSTER, fencing=Fencing.REQUIRED))
+    scene.script.fence_works = False
+    scene.power_off(OWNER)
+    scene.wait_for_owner(CANDIDATE, 4 * GRANT_MS)
+    scene.run(GRANT_MS)
+    scene.crash(CANDIDATE)
+    scene.script.once(CANDIDATE, Tag("h0-low"), Action.CHECK, ScriptedResult(Outcome.OK))
+    scene.start(CANDIDATE)
+    scene.run(4 * GRANT_MS)
+    return scene
+
+
 Schedule = Callable[[], Scenario]
 SCHEDULES: dict[str, Schedule] = {  # By the name of the mutant that each scenario detects.
     "restarted_voter_ignores_promise": voter_restarts,
@@ -406,6 +421,7 @@ SCHEDULES: dict[str, Schedule] = {  # By the name of the mutant that each scenar
     "heartbeat_without_echo_does_not_bind": restarted_owner_sends_one_heartbeat,
     "voter_ignores_owner_timeouts": owner_has_longer_timeout,
     "maintenance_outranks_authority": maintenance_ends_during_partition,
+    "adopted_hierarchy_recovers_before_fencing": adopted_resource_fails_before_fencing,
     "restart_forgets_owner_timeouts": voter_with_short_timeout_restarts,
     "arbiter_record_omits_timeouts": owner_timeout_raised_while_peer_is_off,
     "restart_forgets_running_resources": partitioned_owner_restarts,

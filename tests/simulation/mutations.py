@@ -25,8 +25,9 @@ from agent.core.ids import FOREVER, NEVER, HierarchyId, Instant, NodeId, later
 from agent.core.messages import ArbiterRecord, Register, VoteRecord, VoteReply
 from agent.core.model import Cluster
 from agent.core.phrases import Phrase
-from agent.core.policy import eligibility, placement, preconditions, takeover
+from agent.core.policy import eligibility, placement, takeover
 from agent.core.protocol_version import FIRST_VERSION
+from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import NodeState
 from tests.simulated.arbiter import Arbiter
 from tests.simulated.self_fencing import SelfFenceTimers
@@ -399,7 +400,13 @@ def required_fencing_is_not_waited_for() -> list[Patch]:
     """Start the hierarchy while fencing of the previous owner is still in progress, although fencing is
     required.
     """
-    return [(preconditions, "awaits_fencing", lambda parts, name: False)]
+    return [(parts.NodeContext, "awaits_fencing", lambda self, name: False)]
+
+
+@mutant
+def adopted_hierarchy_recovers_before_fencing() -> list[Patch]:
+    """Wait for required fencing only before a takeover's start, and not before each action."""
+    return [(HierarchyMachine, "_defer_for_fencing", lambda self: False)]
 
 
 @mutant

@@ -72,6 +72,14 @@ def test_previously_failing_seed_passes(seed: int) -> None:
     run.simulate(chosen, faults.generate(chosen))
 
 
+def test_seed_88310058_recovers_no_adopted_resource_before_fencing() -> None:
+    chosen = options.generate(88_310_058, scale=100)
+    schedule = faults.generate(chosen, operator_faults=True, correlated=True)
+    run.simulate(chosen, schedule)
+    with mutants.apply_mutant("adopted_hierarchy_recovers_before_fencing"):
+        assert "(2c)" in str(run.find_violation(chosen, schedule))
+
+
 @pytest.fixture
 def tossed() -> World:
     """Return the reference cluster in service, with random outcomes for fencing and resets."""

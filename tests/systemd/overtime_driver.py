@@ -29,7 +29,7 @@ async def run_action(tag, timeout_s):
     resource = Resource(tag=tag, kit="systemd", may_prolong_start=True, may_prolong_stop=True)
     spec = Hierarchy(name="app", resources=(resource,), nodes=("a",))
     state = HierarchyState({tag: ResourceRecord()}, leaving=PendingRelease(planned=True))
-    machine = HierarchyMachine(spec, state, new_action=None, deadlines=None)
+    machine = HierarchyMachine(spec, state, new_action=None, deadlines=None, awaits_fencing=None)
     overtime = Overtime(ignores_timers=lambda _name: tag.startswith("cache"))
     overtime.after_step(SimpleNamespace(machines={"app": machine}))
     tools = Tools(tag=tag, node="a", run=Runner(Path("/run") / tag), aws=None)

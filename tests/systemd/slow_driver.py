@@ -36,7 +36,7 @@ async def run_action(config, spec, action):
     (resource,) = spec.resources
     tag = resource.tag
     state = HierarchyState({tag: ResourceRecord()}, leaving=PendingRelease(planned=True))
-    machine = HierarchyMachine(spec, state, new_action=None, deadlines=None)
+    machine = HierarchyMachine(spec, state, new_action=None, deadlines=None, awaits_fencing=None)
     overtime = Overtime(ignores_timers=partial(ignores_timers, config))
     overtime.after_step(SimpleNamespace(machines={spec.name: machine}))
     tools = Tools(tag=tag, node="db-01", run=Runner(Path("/run") / tag), aws=None)

@@ -488,6 +488,8 @@ def _stop_or_start_resource(context: NodeContext, command: AskKit) -> Decision:
     """Stop or start a single resource while the rest of its hierarchy stays in service."""
     machine, tag, me = context.machines[command.hierarchy], command.tag, context.state.me
     if command.verb == manual_stop.START:
+        if obstacle := manual_fence.start_obstacle(context, command.hierarchy):
+            return _reject(f"cannot start {tag}: {obstacle}")
         reason, text = manual_stop.start(machine, tag), f"starting {tag} on {me}"
     else:
         above = dict(command.arguments).get("above") == "yes"

@@ -9,7 +9,7 @@ from agent.core.enums import Phase
 from agent.core.ids import Instant, Tag
 from agent.core.messages import Restart
 from agent.core.phrases import message
-from agent.core.policy import stop_failure
+from agent.core.policy import manual_fence, stop_failure
 from agent.core.policy.eligibility import ineligibility_reason
 from agent.core.policy.move_guards import move_obstacle
 from agent.core.policy.move_rules import Cause
@@ -62,7 +62,7 @@ def _start_obstacle(context: NodeContext, command: Restart, at: Instant) -> str:
     if not authority.outlasts_departures(name, at):
         return "a voter that it needs is stopping"
     if command.tag is not None and not _is_whole(machine, command.tag):
-        return _resource_obstacle(machine, command.tag)
+        return manual_fence.start_obstacle(context, name) or _resource_obstacle(machine, command.tag)
     obstacle = move_obstacle(context, name, Cause.RESTART, at)
     return obstacle.text if obstacle else ineligibility_reason(context, name, at)
 

@@ -41,6 +41,16 @@ def confirmation_request(context: NodeContext, name: HierarchyId) -> str:
     )
 
 
+def start_obstacle(context: NodeContext, name: HierarchyId) -> str:
+    """Return why required fencing keeps this owner from starting a resource, or "" if it does not."""
+    if not context.awaits_fencing(name) or not (nodes := preconditions.nodes_to_fence(context, name)):
+        return ""
+    return (
+        f"the former owner {nodes[0]} is not fenced yet. If {nodes[0]} is powered off, run: "
+        f"kage start {name} --owner-is-off {nodes[0]}"
+    )
+
+
 def confirmation_rejection(context: NodeContext, name: HierarchyId, node: NodeId) -> str:
     """Return the reason for rejecting an operator's confirmation that `node` is off, or "" to accept it."""
     register = context.authority.register(name)

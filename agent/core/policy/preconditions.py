@@ -5,7 +5,8 @@ does not object (`confirm_failover`). Before it starts any resource, it fences t
 
 Invariants:
 - If fencing is required, nothing starts until there is evidence that the lost owner is fenced, or an operator
-  confirms that it is off. The evidence is valid until that node is seen again.
+  confirms that it is off. The evidence is valid until that node is seen again. `resources.machine` enforces
+  this for each action, because an adopted hierarchy has passed no precondition.
 - With `quorum = "none"`, fencing precedes taking ownership. With `quorum = "majority"`, it follows the
   election, so a node that cannot obtain a majority fences no other node.
 - A node that was isolated takes over nothing for another `dead_after`, because external addresses may respond
@@ -87,11 +88,19 @@ def clear_suspects(context: NodeContext, name: HierarchyId, at: Instant) -> list
     return effects
 
 
-def awaits_fencing(context: NodeContext, name: HierarchyId) -> bool:
-    """Return whether the owner must wait for a former owner to be fenced before it starts any resource."""
-    return context.state.cluster.fencing is Fencing.REQUIRED and bool(
-        context.authority.register(name).suspects
-    )
+def track_unfenced_service(context: NodeContext, name: HierarchyId) -> list[Effect]:
+    """Persist whether this owner serves beside a suspect, as it may while fencing is not required.
+
+    A passing check does not prove that to a restarted agent, because the suspect's instance may answer it.
+    """
+    hierarchy = context.machines[name].state
+    is_permitted = context.state.cluster.fencing is not Fencing.REQUIRED and hierarchy.goal is Goal.UP
+    has_suspects = bool(context.authority.register(name).suspects)
+    served = has_suspects and (is_permitted or hierarchy.past.served_unfenced)
+    if served == hierarchy.past.served_unfenced:
+        return []
+    hierarchy.past.served_unfenced = served
+    return [context.authority.persist()]
 
 
 def runs_without_fencing(context: NodeContext, name: HierarchyId) -> bool:
@@ -99,7 +108,10 @@ def runs_without_fencing(context: NodeContext, name: HierarchyId) -> bool:
 
     A move or a restart would then stop the hierarchy and be unable to start it again.
     """
-    if not awaits_fencing(context, name) or not nodes_to_fence(context, name):
+    has_suspects = bool(context.authority.register(name).suspects)
+    if context.state.cluster.fencing is not Fencing.REQUIRED or not (
+        has_suspects and nodes_to_fence(context, name)
+    ):
         return False
     machine = context.machines[name]
     was_found = machine.state.goal is Goal.PROBE and machine.some_active

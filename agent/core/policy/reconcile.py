@@ -215,6 +215,7 @@ def _reconcile_as_owner(context: NodeContext, machine: HierarchyMachine, at: Ins
         if replica is not None and hierarchy.leaving is None and not is_released:
             return effects + start_move(context, name, at, message("replica-departs", node=replica), to=None)
     effects += preconditions.clear_suspects(context, name, at)
+    effects += preconditions.track_unfenced_service(context, name)
     return effects + _next_owner_actions(context, machine, at)
 
 
@@ -321,11 +322,11 @@ def _apply_maintenance(context: NodeContext, machine: HierarchyMachine, at: Inst
 def _bring_in_service(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     """Bring the hierarchy in service, adopting the resources that already run.
 
-    This is the normal path to the goal UP, and it enforces the fencing and in-sync preconditions. Local
-    recovery of a running hierarchy does not pass through this function.
+    This is the normal path to the goal UP, and it enforces the preconditions of a takeover. Local recovery of
+    a running hierarchy does not pass through this function, so of those only required fencing delays it.
     """
     name, effects = machine.spec.name, list[Effect]()
-    if preconditions.awaits_fencing(context, name) and not adoption.needs_no_start(machine):
+    if context.awaits_fencing(name) and not adoption.needs_no_start(machine):
         machine.state.candidacy.waits_for = Reason.FENCING
         return adoption.probe_again(context, machine, at)
     if machine.state.goal is Goal.PROBE and machine.running_actions:

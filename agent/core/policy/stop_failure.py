@@ -25,7 +25,7 @@ from agent.core.effects import Effect, FenceMyself, Kind, SelfFenceRecord, Sever
 from agent.core.enums import Action, PeerStanding
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag, later
 from agent.core.phrases import Phrase, message
-from agent.core.policy import definitions, maintenance, preconditions, tracking
+from agent.core.policy import definitions, maintenance, tracking
 from agent.core.policy.eligibility import active_failure, out_of_sync_reason
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import RecentSelfFence, RemoveFailure
@@ -97,7 +97,7 @@ def may_abort(context: NodeContext, machine: HierarchyMachine, at: Instant) -> b
         and context.authority.status(name, at) is AuthorityStatus.HELD
         and not context.state.is_shutting_down
         and not any(record.lingers for _, record in machine.resources())
-        and not preconditions.awaits_fencing(context, name)
+        and not context.awaits_fencing(name)
         and not definitions.is_superseded(context, name)
         and not out_of_sync_reason(context, name)
         and not tracking.failed_check(machine)

@@ -10,7 +10,7 @@ The conditions are evaluated in this order, and the first that fails is the repo
 
 A takeover that an operator requested on this node skips the turn, the isolation check and the confirmation.
 After the election is won, a lost owner that must be fenced still delays the start
-(`preconditions.awaits_fencing`).
+(`NodeContext.awaits_fencing`).
 """
 
 from __future__ import annotations

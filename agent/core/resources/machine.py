@@ -6,6 +6,8 @@ sets the goal UP.
 Invariants:
 - A resource is restored only when all its dependencies are in service. While the hierarchy is degraded
   (`policy.shared_faults`), a dependency that responds with errors counts as in service.
+- No restore, recovery or reassert starts while a required fencing is outstanding, whatever has requested it.
+  Checks and removals continue.
 - A resource is removed only when all resources that depend on it are known to be out of service.
 - Each resource has at most one action in progress. Independent branches run in parallel.
 - Periodic checks are spread over their interval, so no check waits for all the others, however many there
@@ -21,8 +23,8 @@ from itertools import chain
 
 from agent.core.deadlines import Deadlines
 from agent.core.effects import CancelAction, CheckGate, Effect, Kind, Notify, Severity, StartAction, notify
-from agent.core.enums import REMOVALS, Action, Outcome, Phase
-from agent.core.ids import FOREVER, NEVER, ActionId, Instant, Tag, later
+from agent.core.enums import REMOVALS, Action, Outcome, Phase, Reason
+from agent.core.ids import FOREVER, NEVER, ActionId, HierarchyId, Instant, Tag, later
 from agent.core.messages import ResourceReport
 from agent.core.model import Hierarchy, Limits, Resource
 from agent.core.phrases import Text, message
@@ -53,8 +55,10 @@ class HierarchyMachine:
         *,
         new_action: Callable[[], ActionId],
         deadlines: Deadlines,
+        awaits_fencing: Callable[[HierarchyId], bool],
     ) -> None:
         self.spec, self.state, self._new_action, self._deadlines = spec, state, new_action, deadlines
+        self._awaits_fencing = awaits_fencing
         self._specs = {resource.tag: resource for resource in spec.resources}
         self._entries = tuple((resource, state.resources[resource.tag]) for resource in spec.resources)
         self.tracked = tuple(resource.tag for resource in spec.resources if resource.tracked)
@@ -218,6 +222,7 @@ class HierarchyMachine:
                     )
             if goal is Goal.DOWN:
                 self._reset_recovery_state()
+                self.state.past.served_unfenced = False
                 self.state.arrived = self.is_down  # A hierarchy that is already stopped needs no notice.
         return self.advance(at)
 
@@ -348,13 +353,22 @@ class HierarchyMachine:
         return effects
 
     def _start_unless_delayed(self, spec: Resource, action: Action, at: Instant) -> list[Effect]:
-        """Start a restore or recovery, unless it must wait for `policy.definitions` or `policy.strays`."""
+        """Start a restore or recovery, unless fencing, `policy.definitions` or `policy.strays` delays it."""
+        if self._defer_for_fencing():
+            return []
         if self.state.known_definition is not None and self.state.known_definition.uncommitted:
             return []
         if self.state.strays.awaited:
             self.state.strays.delays_start = True
             return []
         return [self.start_action(spec, action, at)]
+
+    def _defer_for_fencing(self) -> bool:
+        """Return whether an action that starts a resource must wait for fencing, and report that wait."""
+        if not self._awaits_fencing(self.spec.name):
+            return False
+        self.state.candidacy.waits_for = Reason.FENCING
+        return True
 
     def _check_due(self, due: list[_ResourceEntry], at: Instant) -> list[Effect]:
         return [
@@ -373,7 +387,10 @@ class HierarchyMachine:
             idle = record.running is None and record.activity is Activity.ACTIVE and not record.is_excluded
             if idle and record.reassert_at and self._deadlines.passed(record.reassert_at[0], at):
                 record.reassert_at = tuple(due_at for due_at in record.reassert_at if due_at > at)
-                effects.append(self.start_action(spec, Action.REASSERT, at))
+                if self._defer_for_fencing():
+                    record.reassert_at = (NEVER, *record.reassert_at)  # One reassert replaces all due ones.
+                else:
+                    effects.append(self.start_action(spec, Action.REASSERT, at))
         return effects
 
     def _mark_in_service(self, at: Instant) -> list[Effect]:

@@ -1,35 +1,41 @@
 """Tests of a hierarchy that is already running while a required fencing is still outstanding.
 
 It must be monitored, and must not be stopped for a restart or move whose start would wait for that fencing.
+Only an owner that was serving before fencing became required may start its resources.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
 
 from agent.core.effects import Kind
-from agent.core.enums import Action, Fencing, Quorum, Switchback
+from agent.core.enums import Action, Fencing, Outcome, Quorum, Reason, Switchback
 from agent.core.events import RestartRequested
-from agent.core.messages import AskKit, BringInService, Maintain, Maintenance
+from agent.core.ids import Tag
+from agent.core.messages import AskKit, BringInService, Maintain, Maintenance, Restart
 from agent.core.model import Hierarchy
 from tests.core.queries import notices_of_kind, start_times
 from tests.core.reference import (
+    CHAIN,
     CYDE,
     FS,
     GROUPWARE,
     IP,
+    ROUTE,
     A,
     B,
     C,
     bring_in_service,
     groupware,
+    recover,
     running,
     take_out_of_service,
     with_resource,
 )
-from tests.simulated.script import HANGS, UNANSWERED, ScriptedResult
+from tests.simulated.script import DRIFTED, HANGS, UNANSWERED, ScriptedResult
 from tests.simulated.world import World
 
 MINUTE_MS = 60_000
@@ -158,3 +164,119 @@ def test_node_maintenance_does_not_stop_hierarchy_after_agent_restart() -> None:
     world.run(5_000)
     restart_owner(world)
     assert start_times(world, Action.REMOVE, B) == removed
+
+
+def adopted_before_fencing() -> World:
+    """Return a cluster in which db-02 has adopted the hierarchy, and has never been allowed to start it."""
+    world = running(ON_THREE, quorum=Quorum.MAJORITY, nodes=(A, B, C), fencing=Fencing.REQUIRED)
+    world.script.fence_works = False
+    world.power_off(A)
+    world.run(10_000)
+    for tag in CHAIN:
+        world.script.always(B, tag, Action.CHECK, ScriptedResult(Outcome.OK))
+    world.crash(B)
+    world.start(B)
+    world.run(40_000)
+    assert notices_of_kind(world, Kind.ADOPTED, B)
+    return world
+
+
+def count_starts(world: World) -> int:
+    return sum(
+        len(start_times(world, action, B)) for action in (Action.RESTORE, Action.RECOVER, Action.REASSERT)
+    )
+
+
+def fail_check(world: World) -> None:
+    world.script.once(B, CYDE, Action.CHECK, ScriptedResult(Outcome.FAILED))
+
+
+def drift(world: World) -> None:
+    world.script.always(B, IP, Action.CHECK, DRIFTED)
+
+
+def recover_by_command(world: World) -> None:
+    fail_check(world)
+    world.run(20_000)
+    world.command(B, recover())
+
+
+def end_maintenance_after_failure(world: World) -> None:
+    world.command(B, Maintain(word=Maintenance(hierarchy=GROUPWARE, until_ms=world.now + 10 * MINUTE_MS)))
+    world.script.always(B, IP, Action.CHECK, ScriptedResult(Outcome.FAILED))
+    world.run(20_000)
+    world.command(B, Maintain(word=Maintenance(hierarchy=GROUPWARE, until_ms=0)))
+
+
+def add_resource(world: World) -> None:
+    added = replace(ON_THREE.resources[-1], tag=Tag("added"), depends_on=(IP,))
+    grown = replace(ON_THREE, resources=(*ON_THREE.resources, added))
+    world.reload(replace(world.cluster, hierarchies=(grown,)), B, C)
+
+
+def adopt_in_part(world: World) -> None:
+    world.script.always(B, IP, Action.CHECK, ScriptedResult(Outcome.FAILED))
+    restart_owner(world)
+
+
+@pytest.mark.parametrize(
+    "route",
+    [fail_check, drift, recover_by_command, end_maintenance_after_failure, add_resource, adopt_in_part],
+)
+def test_adopted_hierarchy_starts_nothing_until_former_owner_is_fenced(
+    route: Callable[[World], None],
+) -> None:
+    world = adopted_before_fencing()
+    route(world)
+    world.run(2 * MINUTE_MS)
+    hierarchy = world.node(B).state.hierarchies[GROUPWARE]
+    assert count_starts(world) == 0
+    assert hierarchy.candidacy.waits_for is Reason.FENCING
+    assert len(hierarchy.resources[IP].reassert_at) <= 1
+    world.script.fence_works = True
+    assert world.run_until(lambda: count_starts(world) > 0, within_ms=15_000)
+
+
+def test_owner_is_off_releases_deferred_recovery() -> None:
+    world = adopted_before_fencing()
+    fail_check(world)
+    world.run(MINUTE_MS)
+    world.command(C, BringInService(hierarchy=GROUPWARE, owner_is_off=A))
+    assert world.run_until(lambda: bool(start_times(world, Action.RECOVER, B)), within_ms=1_000)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [Restart(hierarchy=GROUPWARE, tag=ROUTE), AskKit(hierarchy=GROUPWARE, tag=IP, node=B, verb="start")],
+    ids=["restart", "start"],
+)
+def test_start_of_adopted_resource_is_rejected_before_fencing(command: Restart | AskKit) -> None:
+    world = adopted_before_fencing()
+    world.command(B, AskKit(hierarchy=GROUPWARE, tag=IP, node=B, verb="stop"))
+    world.run(5_000)
+    request = world.command(B, command)
+    world.run(MINUTE_MS)
+    assert not world.answers[request].accepted
+    assert "kage start groupware --owner-is-off db-01" in world.answers[request].text
+    assert (count_starts(world), start_times(world, Action.REMOVE, B, ROUTE)[1:]) == (0, [])
+
+
+def fenced_takeover() -> World:
+    """Return a cluster in which db-02 has fenced db-01 and taken over, after which the device has broken."""
+    world = running(ON_THREE, quorum=Quorum.MAJORITY, nodes=(A, B, C), fencing=Fencing.REQUIRED)
+    world.power_off(A)
+    assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=10_000)
+    world.script.fence_works = False
+    return world
+
+
+@pytest.mark.parametrize("fails_first", [False, True])
+@pytest.mark.parametrize("serving", [fenced_takeover, lambda: running_with_fencing_outstanding(ON_THREE)])
+def test_serving_owner_recovers_after_agent_restart(serving: Callable[[], World], fails_first: bool) -> None:
+    world = serving()
+    if fails_first:
+        world.break_resource(B, IP)
+    restart_owner(world)
+    if not fails_first:
+        world.break_resource(B, IP)
+    assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=15_000)
