@@ -80,7 +80,7 @@ class Maintenance:
     moves: bool = False  # whether the node's hierarchies move to other nodes
     announced: bool = False  # whether the node started it itself, for an event that AWS scheduled
     number: int = 0  # sequence number: one more than the highest that node `by` knew
-    by: NodeId | None = None  # the node that received the command
+    by: NodeId | None = None  # the node that received the command; see also `policy.maintenance_renewal`
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -83,6 +83,7 @@ DIAGNOSIS_VERSION = 7  # the first version with the RPC `diagnoses` (`agent.serv
 BYSTANDERS_VERSION = 7  # the first version with the RPC `stop-bystanders` (`agent.runtime.bystanders`)
 PORT_CHECK_VERSION = 7  # the first version with the RPC `probe-ports` (`agent.runtime.blocked_ports`)
 PREVIEW_VERSION = 7  # the first version with the RPC `follow-preview` (`agent.services.config_files`)
+RENEWAL_VERSION = 8  # the first version that renews expiring maintenance (`policy.maintenance_renewal`)
 HISTORY_VERSION = 6  # the first version that keeps a history of compared files
 COMPARISON_VERSION = 4  # the first version that compares directories and packages, and copies files
 CERTIFICATE_RULE_VERSION = 7  # the first version that compares only a server's certificate by its expiry

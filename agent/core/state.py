@@ -354,6 +354,7 @@ class HierarchyState:
     goal_since: Instant = NEVER
     arrived: bool = False  # whether the current goal has been reached once
     hands_off: bool = False  # whether the hierarchy is in maintenance
+    expiry_checked: str = ""  # the occasion of the latest checks for `policy.maintenance_renewal`
     past: RunHistory = field(default_factory=RunHistory)
     unremoved: RemoveFailure | None = None
     ending: bool = False  # whether self-fencing has been ordered because of this hierarchy

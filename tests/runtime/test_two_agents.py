@@ -146,7 +146,7 @@ def test_resumed_agent_does_not_declare_peer_lost(cluster: Loopback) -> None:
     assert a.reports_states("a", "ISP", "ISP")
 
 
-def test_maintenance_suspends_recovery_and_failover_until_it_expires(cluster: Loopback) -> None:
+def test_maintenance_suspends_recovery_and_failover_until_it_ends(cluster: Loopback) -> None:
     a, b = cluster.start_both()
     assert b.api.maintain("app", for_ms=3_600_000, why="new version").accepted
     wait_until(lambda: (app := a.app()) is not None and app.maintenance is not None)
@@ -158,6 +158,6 @@ def test_maintenance_suspends_recovery_and_failover_until_it_expires(cluster: Lo
     a = cluster.start("a")
     wait_until(partial(a.reports_states, "a", "ISP", "OSF"))
     assert cluster.calls("quick-check") == []
-    assert a.api.maintain("app", for_ms=1).accepted
+    assert a.api.maintain("app", for_ms=0).accepted
     wait_until(partial(b.reports_states, "a", "ISP", "ISP"))
     assert cluster.calls("quick-check") == ["a recover db"]

@@ -371,6 +371,18 @@ def maintenance_ends_during_partition() -> Scenario:
     return scene
 
 
+def maintenance_expires_beside_stopped_resource() -> Scenario:
+    """Stop the resource by hand just before the maintenance of its hierarchy expires."""
+    scene = Scenario()
+    record = Maintenance(hierarchy=SERVICE, since_ms=scene.now, until_ms=scene.now + 10 * GRANT_MS)
+    scene.command(OWNER, Maintain(word=record))
+    scene.run(10 * GRANT_MS - INTERVAL_MS)
+    scene.stop_by_hand(OWNER, Tag("h0-low"))
+    if scene.run_until(lambda: bool(scene.in_service(SERVICE)), 20 * GRANT_MS):
+        raise ViolationError("expiring maintenance has started a stopped resource")
+    return scene
+
+
 def two_candidates_in_same_term() -> Scenario:
     """Let two partitioned nodes campaign in the same term, the second before the voter knows that the first
     won.
@@ -421,6 +433,7 @@ SCHEDULES: dict[str, Schedule] = {  # By the name of the mutant that each scenar
     "heartbeat_without_echo_does_not_bind": restarted_owner_sends_one_heartbeat,
     "voter_ignores_owner_timeouts": owner_has_longer_timeout,
     "maintenance_outranks_authority": maintenance_ends_during_partition,
+    "maintenance_is_never_renewed": maintenance_expires_beside_stopped_resource,
     "adopted_hierarchy_recovers_before_fencing": adopted_resource_fails_before_fencing,
     "restart_forgets_owner_timeouts": voter_with_short_timeout_restarts,
     "arbiter_record_omits_timeouts": owner_timeout_raised_while_peer_is_off,

@@ -5,6 +5,7 @@ disks.
 from __future__ import annotations
 
 from agent.core import identity_conflicts, initial_state
+from agent.core.policy import maintenance_renewal
 from tests.simulation.mutations import Patch, mutant
 
 
@@ -26,3 +27,9 @@ def new_hierarchy_does_not_wait_for_peers() -> list[Patch]:
 def voter_with_lost_state_skips_rejoin() -> list[Patch]:
     """Let a voter that has lost its durable state vote at once, without the rejoin procedure."""
     return [(initial_state, "_rejoin_state", lambda durable, machine, cluster, at: None)]
+
+
+@mutant
+def maintenance_is_never_renewed() -> list[Patch]:
+    """End the maintenance of a hierarchy by its timer alone, although a needed resource is stopped."""
+    return [(maintenance_renewal, "is_renewable", lambda context, record: False)]

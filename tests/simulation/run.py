@@ -16,9 +16,10 @@ from pathlib import Path
 from agent.core.effects import Kind
 from agent.core.enums import Quorum
 from agent.core.ids import HierarchyId, NodeId
-from agent.core.messages import Recover, VoteRecord
+from agent.core.messages import Maintain, Maintenance, Recover, VoteRecord
 from agent.core.model import Hierarchy
 from agent.core.node import Node
+from agent.core.policy.maintenance_renewal import is_overdue
 from agent.core.protocol_version import FIRST_VERSION
 from tests.simulated.order import OrderChecker
 from tests.simulated.ownership import OwnershipChecker
@@ -106,6 +107,8 @@ def run_to_end(
         world.run(max(0, world.all_resumed_at() - world.now))
         injector.heal()
         world.kits.applications.heal()
+        if any(fault.kind == "maintain" for fault in faults):
+            _end_overdue_maintenance(world)
         world.run(SETTLE_TIME * options.grant_ms)
         if not world.run_until(lambda: _configs_converged(world), RECOVERY_TIMEOUT * options.grant_ms):
             raise ViolationError(f"(5) nodes have different configurations: {describe_registers(world)}")
@@ -129,6 +132,16 @@ def run_to_end(
         error.add_note(format_notices(world))
         raise
     return world
+
+
+def _end_overdue_maintenance(world: World) -> None:
+    """From now on, run `kage maintenance off` for each renewed maintenance, as its alarm requests."""
+    for node, machine in world.machines.items():
+        for record in tuple(machine.agent.node.state.maintenance) if machine.agent is not None else ():
+            if record.until_ms and is_overdue(record) and machine.cluster is world.cluster:
+                world.counts["renewed maintenance ended by an operator"] += 1
+                world.command(node, Maintain(word=Maintenance(hierarchy=record.hierarchy, until_ms=0)))
+    world.at(world.now + world.grant_ms, _end_overdue_maintenance, world)
 
 
 def _fail_everywhere(world: World, responds: bool) -> None:

@@ -60,6 +60,7 @@ _ADDITIONS = {
     "ineligible-until": {"failed-there", "unfit"},
     "barred": {"operation-running", "operation-interrupted"},
     "told": {"maintenance", "node-maintenance"},
+    "maintenance-renewed": {"maintenance"},
     "to-move": {"node-maintenance"},
 }
 # The IDs of the advice that a verdict gives for a reason.

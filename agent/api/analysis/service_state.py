@@ -13,6 +13,7 @@ from collections.abc import Collection, Sequence
 
 from agent.api.analysis.lookup import RUNNING_STATES, is_left_running, is_restarting, stopped_resources
 from agent.api.reports import HierarchyOnNode, HierarchyView, ResourceView, StatusReport, WaitView
+from agent.core.needed_resources import includes_needed
 from agent.system.operation_record import PROTECT, OperationRecord
 from agent.system.readiness_checks import SETTINGS_CHECKS, CheckId
 
@@ -26,22 +27,8 @@ _UNPROBED_KITS = {
 
 
 def interrupts_service(resources: Sequence[ResourceView], failed: Collection[str]) -> bool:
-    """Return whether the failure of the resources with the tags `failed` interrupts a hierarchy's service.
-
-    Clients need each resource that is worth a failover, and its dependencies. A `notify_only` dependency is
-    exempt, because its dependent has a check of its own, unless that dependent is merely an address. A tag
-    that is no longer configured counts as needed. Nothing is served if every resource has failed.
-    """
-    if not failed:
-        return False
-    needed, behind_address, optional = set[str](), set[str](), set[str]()
-    for resource in resources:  # Each resource precedes its dependencies.
-        if resource.failover or resource.tag in (behind_address if resource.notify_only else needed):
-            needed.update(resource.depends_on)
-            behind_address.update(resource.depends_on if resource.is_address else ())
-        else:
-            optional.add(resource.tag)
-    return not optional.issuperset(failed) or all(resource.tag in failed for resource in resources)
+    """Return whether the failure of the resources with the tags `failed` interrupts a hierarchy's service."""
+    return includes_needed(resources[::-1], failed)  # A status report lists dependencies last.
 
 
 def failed_on(hierarchy: HierarchyView, node: str) -> list[str]:

@@ -194,6 +194,7 @@ def _in_maintenance(hierarchy: HierarchyView, maintenance: MaintenanceView, verd
     """Adjust a verdict for a hierarchy in maintenance, during which the cluster takes no automatic action."""
     reasons = [Saying(id="maintenance", values={"until": f"{maintenance.until_time:.0f}"})]
     reasons += [Saying(id="told", values={"why": maintenance.why})] if maintenance.why else []
+    reasons += [Saying(id="maintenance-renewed")] if maintenance.renewed else []
     end = _end_maintenance_advice(hierarchy.name)
     if is_growth_reason(maintenance.why):
         end = Advice(id="finish-protect")

@@ -118,6 +118,11 @@ class Explainer:
         entries = [
             entry for entry in listed if self._subject.service in (entry.services or [self._subject.service])
         ]
+        if why.get("condition") == "maintenance":  # Its entry may have the kind of the hierarchy's headline.
+            command = f"kage maintenance off {self._subject.service}"
+            return next(
+                (entry for entry in entries if entry.advice and entry.advice.command == command), None
+            )
         if condition := why.get("condition"):
             return next((entry for entry in entries if entry.kind == condition), None)
         if failed := find_failed_resource(why):

@@ -21,6 +21,7 @@ from agent.api.reports.evidence import Evidence
 from agent.core.effects import Kind
 from agent.core.phrases import Phrase, message
 from agent.executor.adaptive_timeout import CLIENT_TIMEOUT_S
+from agent.i18n import LANGUAGES, texts
 from agent.notify.incident import Announcement, Subject, Topic
 from agent.pools.reports import PoolShown
 from agent.system.condition_view import ConditionView
@@ -87,7 +88,7 @@ def observe(status: StatusReport, evidence: Evidence) -> dict[Subject, Observati
                 fault for fault in _list_faults(unhindered, unordered) if fault.kind in _INDEPENDENT_KINDS
             ]
             standby = outage if outage.state is State.OFF else Observation(State.PENDING, faults=faults)
-        found[Subject(hierarchy.name, Topic.OUTAGE)] = outage
+        found[Subject(hierarchy.name, Topic.OUTAGE)] = _observe_renewal(status, hierarchy) or outage
         found[Subject(hierarchy.name, Topic.STANDBY)] = standby
     return found
 
@@ -154,6 +155,20 @@ def describe_failure(tag: str, node: str, why: str) -> Phrase:
 def describe_condition(node: str, kind: str, text: str) -> Phrase:
     """Return the cause of an incident that a condition reports, in a phrase that 0.4.0 can also render."""
     return Phrase({**message("clauses", clauses=[text]), "condition": kind, "node": node})
+
+
+def _observe_renewal(status: StatusReport, hierarchy: HierarchyView) -> Observation | None:
+    """Return the state of a hierarchy whose maintenance was renewed instead of expiring, or else None."""
+    if hierarchy.maintenance is None or not hierarchy.maintenance.renewed or hierarchy.held:
+        return None
+    phrase = message("incident-maintenance-renewed")
+    translations = {language: texts(language).render(phrase) for language in LANGUAGES}
+    why = describe_condition(status.node, Kind.MAINTENANCE.value, translations.pop("en"))
+    is_down = service.service_state(status, hierarchy) == service.INTERRUPTED or service.interrupts_service(
+        hierarchy.resources, stopped_resources(hierarchy)
+    )
+    # The incident lasts as long as the maintenance, so that an operator's further stops page nobody.
+    return Observation(State.FAILED, Phrase({**why, **translations}), (), FAILURE_GRACE_S, is_certain=is_down)
 
 
 def _observe_serving(

@@ -37,6 +37,7 @@ class MaintenanceView(msgspec.Struct, frozen=True, kw_only=True):
     why: str = ""
     stops: bool = False  # The hierarchy is kept out of service during the maintenance.
     moves: bool = False  # The node's hierarchies are moved to other nodes.
+    renewed: bool = False  # It has outlasted its duration, because a needed resource was not running.
     # Live nodes that have not yet learned of this maintenance window.
     unheard: list[str] = msgspec.field(default_factory=list)
 

@@ -31,7 +31,7 @@ from agent.core.messages import HierarchyReport, Maintenance, ResourceReport
 from agent.core.model import Hierarchy
 from agent.core.node import Node
 from agent.core.phrases import message
-from agent.core.policy import maintenance, maintenance_timers, ordering, planned_work
+from agent.core.policy import maintenance, maintenance_renewal, maintenance_timers, ordering, planned_work
 from agent.core.policy.eligibility import ranked_nodes
 from agent.core.policy.move_rules import Cause
 from agent.core.policy.placement import UNREACHABLE_PHRASES
@@ -325,6 +325,7 @@ def maintenance_view(state: NodeState, record: Maintenance | None) -> Maintenanc
         why=record.why,
         stops=record.stops,
         moves=record.moves,
+        renewed=maintenance_renewal.is_overdue(record),
         unheard=[
             name
             for name, peer in peers.items()

@@ -239,7 +239,7 @@ def _maintenance(commands: CommandGroup) -> None:
         type=duration_ms,
         dest="for_ms",
         metavar="TIME",
-        help="end maintenance mode automatically after this time (default: 4h)",
+        help="end maintenance mode after this time, unless a needed resource is not running (default: 4h)",
     )
     turn_on.add_argument(
         "--why", default="", metavar="TEXT", help="the reason for the maintenance, shown to other operators"

@@ -458,7 +458,7 @@ def _maintain(context: NodeContext, command: Maintain) -> Decision:
         text = f"maintenance of {subject} has ended" if was_on else f"{subject} is not in maintenance"
         return _accept(text, effects)
     reason = f": {record.why}" if record.why else ""
-    stopped = " and is out of service during that time" if record.stops else ""
+    stopped = " and is out of service until you end the maintenance" if record.stops else ""
     text = (
         f"{subject} is in maintenance for {format_wait_ms(record.until_ms - record.since_ms)}"
         f"{stopped}{reason}"

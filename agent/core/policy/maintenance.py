@@ -1,7 +1,8 @@
 """Maintenance mode, in which an operator suspends automatic actions for a hierarchy or a node.
 
-A maintenance record also expires automatically (`maintenance_timers`). Every node stores every record and
-gossips it to its peers. The newest record for a hierarchy or node wins.
+A maintenance record also expires automatically (`maintenance_timers`), unless that would start a needed
+resource (`maintenance_renewal`). Every node stores every record and gossips it to its peers. The newest
+record for a hierarchy or node wins.
 
 Invariants:
 - No resource of a hierarchy in maintenance is started, recovered, moved or stopped because of a check result
@@ -26,7 +27,7 @@ from agent.core.ineligibility import describe
 from agent.core.legacy_text import is_growth_reason
 from agent.core.messages import Maintenance
 from agent.core.phrases import Phrase, message
-from agent.core.policy import maintenance_timers
+from agent.core.policy import maintenance_renewal, maintenance_timers
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Activity, Goal, NodeState
 
@@ -86,6 +87,7 @@ def merge_records(context: NodeContext, records: Iterable[Maintenance]) -> list[
         record
         for record in records
         if _sort_key(record) > known.get((record.hierarchy, record.node), (0, "", False))
+        and not maintenance_renewal.is_unchecked_expiry(context, record)
     ]
     return [effect for record in newer for effect in _store_record(context, record)]
 
@@ -127,18 +129,13 @@ def takeover_suppressed_alarm(
 
 
 def tick(context: NodeContext, at: Instant) -> list[Effect]:
-    """End expired maintenance, and recheck each hierarchy whose maintenance has started or ended."""
+    """End or renew expired maintenance, and recheck each hierarchy that has entered or left maintenance."""
     state, effects = context.state, list[Effect]()
     if state.maintenance:
         maintenance_timers.synchronize(state)  # An earlier release stored its records without timers.
     for record in tuple(state.maintenance):
-        if record.until_ms and maintenance_timers.has_expired(context, record, at):
-            effects += _store_record(context, replace(record, until_ms=0, why=""))
-            text = message("maintenance-over", name=str(record.hierarchy or record.node))
-            if record.hierarchy in {None, *context.machines}:  # Otherwise the hierarchy has been renamed.
-                effects.append(
-                    notify(at, Kind.MAINTENANCE, Severity.WARNING, text, hierarchy=record.hierarchy)
-                )
+        if record.until_ms:
+            effects += _expire_or_renew(context, record, at)
     maintained = {record.hierarchy for record in state.maintenance if record.until_ms}
     for name, machine in context.machines.items():
         in_maintenance = name in maintained
@@ -161,6 +158,24 @@ def adopt(machine: HierarchyMachine, at: Instant) -> None:
                 resource.failed_why or "the resource was not in service when the agent started"
             )
             resource.activity = Activity.ACTIVE if spec.check_interval_ms else resource.activity
+
+
+def _expire_or_renew(context: NodeContext, record: Maintenance, at: Instant) -> list[Effect]:
+    if maintenance_renewal.is_renewable(context, record):
+        successor = maintenance_renewal.find_successor(context, record, at)
+    else:
+        has_expired = maintenance_timers.has_expired(context, record, at)
+        successor = replace(record, until_ms=0, why="") if has_expired else None
+    if successor is None:
+        return []
+    maintenance_timers.start(context.state, successor)
+    effects = _store_record(context, successor)
+    if successor.until_ms:
+        return effects + maintenance_renewal.announce(record, successor, at)
+    if record.hierarchy in {None, *context.machines}:  # Otherwise the hierarchy has been renamed.
+        text = message("maintenance-over", name=str(record.hierarchy or record.node))
+        effects.append(notify(at, Kind.MAINTENANCE, Severity.WARNING, text, hierarchy=record.hierarchy))
+    return effects
 
 
 def _store_record(context: NodeContext, record: Maintenance) -> list[Effect]:

@@ -96,6 +96,14 @@ def has_expired(context: NodeContext, record: Maintenance, at: Instant) -> bool:
     )
 
 
+def ends_within(context: NodeContext, record: Maintenance, lead_ms: int, at: Instant) -> bool:
+    """Return whether at most `lead_ms` remain of an active record. An estimate must have expired."""
+    timer = context.state.maintenance_timers[timer_key(record)]
+    if timer.measured:
+        return context.deadlines.passed(later(timer.ends_at, -lead_ms), at)
+    return has_expired(context, record, at)
+
+
 def until_ms(state: NodeState, record: Maintenance) -> int:
     """Return the end of an active record in Unix milliseconds, by this node's wall clock."""
     timer = state.maintenance_timers.get(timer_key(record))

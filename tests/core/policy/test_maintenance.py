@@ -66,6 +66,7 @@ def test_failover_from_lost_owner_waits_until_maintenance_ends() -> None:
     assert [each.phrase for each in alarms] == [
         message("left-in-maintenance", state=state, hierarchy=GROUPWARE)
     ]
+    maintain(world, B, lasts_ms=0)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=11_000)
 
 
@@ -92,6 +93,7 @@ def test_failure_in_maintenance_is_reported_and_recovered_afterwards() -> None:
         "the hierarchy is in maintenance, so no recovery or failover takes place",
     )
     assert failed.startswith(f"{CYDE} failed: ")
+    maintain(world, lasts_ms=0)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=60_000)
     assert len(start_times(world, Action.RECOVER)) == 1
 
@@ -118,6 +120,7 @@ def test_agent_started_in_maintenance_restores_nothing() -> None:
     world.run(30_000)
     assert resource_state(world, A, CYDE) is ResourceState.OSF
     assert len(start_times(world, Action.RESTORE)) == begun
+    maintain(world, lasts_ms=0)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=60_000)
 
 
@@ -130,6 +133,7 @@ def test_maintenance_survives_reboot_of_all_nodes() -> None:
         world.boot(node)
     world.run(20_000)
     assert world.in_service(GROUPWARE) == []
+    maintain(world, lasts_ms=0)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=60_000)
 
 
@@ -145,6 +149,7 @@ def test_returning_node_learns_of_maintenance_from_arbiter() -> None:
     world.boot(other)
     world.run(15_000)
     assert world.in_service(GROUPWARE) == []
+    maintain(world, other, lasts_ms=0)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [other], within_ms=60_000)
 
 
@@ -161,6 +166,7 @@ def test_host_shutdown_in_maintenance_causes_no_switchover() -> None:
     world.shut_down(A)
     world.run(10_000)
     assert world.in_service(GROUPWARE) == []
+    maintain(world, B, lasts_ms=0)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=25_000)
 
 
@@ -173,6 +179,7 @@ def test_stopping_maintenance_keeps_hierarchy_down_until_it_ends() -> None:
     world.run(1_000)
     assert not world.answers[request].accepted
     assert "kage maintenance off groupware" in world.answers[request].text
+    maintain(world, A, lasts_ms=0)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=12_000)
 
 
@@ -283,10 +290,10 @@ def test_maintenance_expires_by_clock_of_receiving_node(other_ms: int) -> None:
     assert other.agent is not None
     at = other.clock(world.now)
     world.step(other, other.agent, ClockRead(at, world.now + other_ms))
-    maintain(world, A, lasts_ms=20_000, stops=True)
+    maintain(world, A, lasts_ms=20_000)
     world.run(15_000)
-    assert world.occupied(GROUPWARE) == []
-    assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=10_000)
+    assert all(world.node(node).state.hierarchies[GROUPWARE].hands_off for node in (A, B))
+    world.run(10_000)
     world.power_off(A)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=10_000)
 

@@ -10,7 +10,7 @@ from agent.core.events import ClockRead, Event
 from agent.core.ids import NodeId
 from agent.core.messages import Maintain, Maintenance
 from agent.core.policy import maintenance, maintenance_timers
-from tests.core.reference import GROUPWARE, A, B, cluster
+from tests.core.reference import A, B, cluster
 from tests.simulated.machine import Agent, Machine
 from tests.simulated.world import World
 
@@ -42,7 +42,7 @@ class SkewedWorld(World):
 
     def maintain(self) -> None:
         now_ms, self.ends_at = self.wall_ms(A), self.now + DURATION_MS
-        record = Maintenance(hierarchy=GROUPWARE, since_ms=now_ms, until_ms=now_ms + DURATION_MS)
+        record = Maintenance(node=A, since_ms=now_ms, until_ms=now_ms + DURATION_MS)
         self.command(A, Maintain(word=record))
         self.run(5_000)
 
@@ -56,9 +56,9 @@ class SkewedWorld(World):
 
     def check_ends_on_time(self, *nodes: NodeId) -> None:
         self.run(self.ends_at - self.now - 1_000)
-        assert all(maintenance.hierarchy_record(self.node(node).state, GROUPWARE) for node in nodes)
+        assert all(maintenance.node_record(self.node(node).state, A) for node in nodes)
         self.run(2_000)
-        assert not any(maintenance.hierarchy_record(self.node(node).state, GROUPWARE) for node in nodes)
+        assert not any(maintenance.node_record(self.node(node).state, A) for node in nodes)
 
 
 @SKEWS
@@ -126,7 +126,7 @@ def test_slow_clocks_after_reboot_extend_maintenance_by_at_most_its_duration() -
     world.skews = {A: -HOUR_MS, B: -HOUR_MS}
     world.reboot(A, B)
     world.run(DURATION_MS)
-    assert maintenance.hierarchy_record(world.node(A).state, GROUPWARE) is None
+    assert maintenance.node_record(world.node(A).state, A) is None
 
 
 @SKEWS

@@ -383,6 +383,7 @@ def test_failed_stop_for_maintenance_is_undone_when_maintenance_ends():
     maintain(world, MINUTE, hierarchy=GROUPWARE, stops=True)
     world.run(MINUTE - 1_000)
     assert not world.in_service(GROUPWARE)
+    world.command(A, Maintain(word=Maintenance(hierarchy=GROUPWARE, until_ms=0)))
     assert serves(world, A)
 
 

@@ -84,9 +84,10 @@ def test_maintenance_delays_handover_until_it_ends() -> None:
     world = tracking({A: OK, B: OK})
     world.command(A, Maintain(word=Maintenance(hierarchy=GROUPWARE, until_ms=world.now + 2 * LONG_MS)))
     report(world, A, FAILED)
-    world.run(LONG_MS)
+    world.run(3 * LONG_MS)
     assert world.in_service(GROUPWARE) == [A]
-    world.run(2 * LONG_MS)
+    world.command(A, Maintain(word=Maintenance(hierarchy=GROUPWARE, until_ms=0)))
+    world.run(LONG_MS)
     assert world.in_service(GROUPWARE) == [B]
 
 

@@ -52,7 +52,7 @@ from agent.services.hosts.messages import HostError, HostReport, Inspect
 from agent.services.hosts.mirror_setup import mount_point
 from agent.system.operation_record import ADD_DIRECTORY
 
-MAINTENANCE_MS = 7 * 24 * 3_600_000  # After this time, only the operation's record withholds the units.
+MAINTENANCE_MS = 7 * 24 * 3_600_000  # The cluster renews it for as long as the units are stopped.
 MAINTENANCE_REASON = "kage protect is adding a data directory"
 
 
