@@ -329,6 +329,16 @@ CASES = {
         ],
         ("kage maintenance off groupware",),
     ),
+    "its maintenance was renewed": Case(
+        status(structs.replace(hierarchy(), maintenance=structs.replace(MAINTENANCE, why="", renewed=True))),
+        "warning",
+        [
+            verdict_message("in-service", node="db-01"),
+            verdict_message("maintenance", until=END_TIME_VALUE),
+            verdict_message("maintenance-renewed"),
+        ],
+        ("kage maintenance off groupware",),
+    ),
     "it is stopped for maintenance": Case(
         status(
             structs.replace(

@@ -63,6 +63,8 @@ TWO_OWNERS = rf"\(1\) {SERVICE} is owned by \['{OWNER}', '{CANDIDATE}'\]"
 EXPECTED_VIOLATIONS = {
     "voter_votes_twice_in_term": rf"\(2b\) .* while it may run on .*{OWNER}",
     "maintenance_outranks_authority": rf"\(2b\) .* while it may run on .*{OWNER}",
+    "maintenance_is_never_renewed": "expiring maintenance has started",
+    "adopted_hierarchy_recovers_before_fencing": rf"on {CANDIDATE}: \(2c\) ",
     "change_ignores_promise_to_old_host": rf"\(2b\) .* while it may run on .*{OWNER}",
     "no_delay_between_membership_changes": rf"\(2b\) .* while it may run on .*{OWNER}",
     "replacement_inherits_no_promise": rf"\(1\) {SERVICE} is owned by \['{OWNER}', '{OWNER}'\]",
