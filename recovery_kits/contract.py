@@ -145,6 +145,9 @@ class Kit(ABC, Generic[P]):
     # True if the kit needs the action timeouts in `tools.limits`. The agent then supplies the configured
     # values, and creates a new instance of the kit whenever they change.
     by_limits: ClassVar[bool] = False
+    # True if the kit passes what a program has printed only as `output`, as every built-in kit does.
+    # Otherwise, all of its reasons and events count as such output, and so stay out of notifications.
+    separates_output: ClassVar[bool] = False
     # The categories of host objects that this resource makes available only while it is in service. For
     # example, a mounted filesystem provides "files".
     brings: ClassVar[tuple[Part, ...]] = EVERY_PART
@@ -365,12 +368,20 @@ class Kit(ABC, Generic[P]):
         """
         return ()
 
-    def error(self, action: str, reason: str, *, missing: bool = False, everywhere: bool = False) -> KitError:
+    def error(
+        self,
+        action: str,
+        reason: str,
+        *,
+        missing: bool = False,
+        everywhere: bool = False,
+        output: str = "",
+    ) -> KitError:
         """Return a `KitError` for this resource, for the caller to raise when `action` has failed.
 
-        `KitError` describes `missing` and `everywhere`.
+        `KitError` describes `missing`, `everywhere` and `output`.
         """
-        return KitError(self.tools.tag, action, reason, missing=missing, everywhere=everywhere)
+        return KitError(self.tools.tag, action, reason, missing=missing, everywhere=everywhere, output=output)
 
     def unanswered(self, action: str, reason: str) -> Unanswered:
         """Return an `Unanswered` error for this resource, for the caller to raise when the result of `action`

@@ -54,8 +54,10 @@ from agent.pools.start_order import Together
 from agent.services.config_files import messages as config_files
 from agent.services.hosts import messages as hosts
 from agent.system import procfs
+from agent.system.guest_view import filter_report
 from agent.system.instance_lock import is_restarting
 from agent.system.operation_record import OperationRecord
+from agent.system.withholding import Withheld, find_withheld
 
 if TYPE_CHECKING:
     from agent.services.config_files.follow.messages import Preview, PreviewRequest
@@ -515,6 +517,8 @@ class AgentClient:
         status, data = self._exchange(method, target, body)
         if status != 200:
             raise self._response_error(status, data)
+        if find_withheld() == Withheld.FREE_TEXT and not target.startswith("/v1/config"):
+            data = filter_report(data)
         return self._decode(data, report)
 
     def _command(

@@ -49,13 +49,13 @@ from agent.api.transport.responses import (
 from agent.api.transport.tokens import Token
 from agent.console.charts import Sampler
 from agent.console.drills import DrillRunner
-from agent.console.guest_view import filter_report
 from agent.console.live import EventBroadcaster
 from agent.console.login import Credentials, LoginLimiter
 from agent.console.ports import HOST, console_port
 from agent.console.upstream import SETTINGS, Upstream
 from agent.decoding import decode_json
 from agent.system import procfs
+from agent.system.guest_view import filter_report
 from agent.system.pem import openssl_path
 
 # The settings list the keys, users and sign-outs, so their age bounds how long revoked access lasts.

@@ -32,6 +32,7 @@ class Failure:
     # to one that reaches fewer
     yielded: bool = False
     responded: bool = False  # whether the resource still responded; see `policy.shared_faults`
+    output: str | None = None  # None if release 0.7.0 or earlier has stored the record
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,6 +44,7 @@ class SelfFenceRecord:
     why: str
     # True if the host has rebooted since; otherwise the agent may have died before the reset
     done: bool = False
+    output: str | None = None  # None if release 0.7.0 or earlier has stored the record
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -82,7 +82,7 @@ class ActionFinished:
     at: Instant
     action: ActionId
     outcome: Outcome
-    detail: str = ""  # for a failure: the reason and the end of the output
+    detail: str = ""  # the reason for a failure
     fault: Fault = Fault.HERE
     # True if another `ActionFinished` follows immediately and no deadline has passed. Decisions are then
     # deferred until the last event of the batch.
@@ -93,6 +93,7 @@ class ActionFinished:
     lingers: bool = False  # Whether part of an action of this resource could not be killed, and still runs.
     failing_ms: int = 0  # For a failed check: the time since the first of the failed or hung attempts began.
     inferred: bool = False  # Whether the check did not run because of its `CheckGate`. It is then never OK.
+    output: str = ""  # The output that explains `detail`. See `agent.core.output`.
 
 
 @dataclass(frozen=True)
@@ -190,6 +191,7 @@ class FencingEnded:
     node: NodeId
     fenced: bool
     text: str  # the evidence, or the reason for the failure
+    output: str = ""  # the output of the fence agents that have failed
 
 
 @dataclass(frozen=True)

@@ -139,6 +139,7 @@ class ResourceReport:
     state: ResourceState
     action: Action | None = None  # the action in progress
     why: str = ""  # why the state is failed or unknown, shortened by `shorten_reason`
+    output: str = ""  # the output that explains `why`, shortened likewise
 
 
 @dataclass(frozen=True, kw_only=True)

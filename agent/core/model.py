@@ -113,6 +113,7 @@ class TrackResult:
     health: Health
     why: str = ""  # the reason, unless the check passes
     is_negative: bool = False  # whether the check has failed and, if it uses HTTP, the server has responded
+    output: str = ""  # the output of the check's command
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -39,6 +39,7 @@ from agent.core.messages import (
     Register,
     ReplicaReport,
     Report,
+    ResourceReport,
     Restart,
     RpcRequest,
     RpcResponse,
@@ -78,6 +79,7 @@ GENERATION_VERSION = 6  # the first version that records generations in register
 RESTART_VERSION = 4  # the first version with the command `Restart`
 START_CHECK_VERSION = 4  # the first version with the RPC `check-start` (`agent.runtime.move_targets`)
 TARGET_PROBE_VERSION = 7  # the first version with the RPC `probe-clients` (`agent.runtime.move_targets`)
+OUTPUT_VERSION = 8  # the first version that keeps output out of its sentences (`agent.core.output`)
 SPACE_VERSION = 7  # the first version with the RPC `free-space` (`agent.services.space`)
 DIAGNOSIS_VERSION = 7  # the first version with the RPC `diagnoses` (`agent.services.diagnosis`)
 BYSTANDERS_VERSION = 7  # the first version with the RPC `stop-bystanders` (`agent.runtime.bystanders`)
@@ -133,6 +135,7 @@ NEW_ENUM_MEMBERS: dict[Enum, NewEnumMember] = {
 # `FIRST_VERSION` is always sent, so it must be safe for an older agent to ignore it.
 NEW_FIELDS: dict[tuple[type, str], int] = {
     (HierarchyReport, "touches"): FIRST_VERSION,
+    (ResourceReport, "output"): FIRST_VERSION,  # It is only displayed.
     (HierarchyReport, "copies"): FIRST_VERSION,
     (HierarchyReport, "failed"): FIRST_VERSION,
     (HierarchyReport, "reach"): FIRST_VERSION,

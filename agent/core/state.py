@@ -109,6 +109,7 @@ class ResourceRecord:
     failed_why: str = ""  # the reason for a failure that has not been repaired yet, or ""
     unknown_why: str = ""  # the reason why the last check was inconclusive, or ""
     remove_error: str = ""  # why even a forced remove failed, until the resource is stopped or started
+    output: str = ""  # the output that explains the latest of these three reasons
     needs_recovery: bool = False
     check_at: Instant = NEVER  # when the next check is due
     # When its state became doubtful, for example because a dependent resource failed or its configuration
@@ -181,6 +182,7 @@ class UnrecoveredFailure:
     told: bool = False  # whether the alarm that no failover is possible has been raised
     retry_at: Instant = NEVER
     fault: Fault = Fault.HERE
+    output: str = ""
 
 
 @dataclass
@@ -246,6 +248,7 @@ class RemoveFailure:
     serial: int | None = None
     stays: bool = False  # True if the node does not self-fence and leaves the resource to an operator
     retry_at: Instant = NEVER  # when the removal of a resource that stays is tried again
+    output: str = ""
 
 
 @dataclass

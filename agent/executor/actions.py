@@ -28,6 +28,7 @@ from agent.executor.exit_monitor import has_processes
 from agent.executor.fault_injection import FaultInjector
 from agent.executor.health_checks import HealthMonitor
 from agent.executor.interruptions import Interruptions
+from agent.executor.kit_output import separate_check, separate_error
 from agent.executor.overtime import END_WAIT, SAMPLES_PER_TIMEOUT, Overtime
 from agent.executor.probe import Symptom
 from agent.executor.start_watch import StartWatch
@@ -96,11 +97,10 @@ class _RunningAction:
         self.deadline_s = max(self.deadline_s, min(now_s + self.request.limit_ms / 1_000, max_deadline_s))
 
     def timeout_detail(self) -> str:
-        """Return the failure detail for an action that timed out, including its last progress message."""
-        detail = f"did not finish within {round(self.deadline_s - self.started_s, 2):g} s and was cancelled"
+        """Return the failure detail for an action that timed out."""
         if self.ended.done():
-            detail = f"was cancelled by an operator after {self.took_ms // 1_000} s"
-        return f"{detail}; last reported progress: {self.progress}" if self.progress else detail
+            return f"was cancelled by an operator after {self.took_ms // 1_000} s"
+        return f"did not finish within {round(self.deadline_s - self.started_s, 2):g} s and was cancelled"
 
 
 async def _no_wait(_subject: object) -> None:
@@ -290,14 +290,14 @@ class ActionRunner:
                 "the action did not exit when cancelled; one of its processes may be hung in the kernel",
             )
         elif not in_time:
-            # The last answer of an awaited health check is the decisive part, so it comes first.
-            parts = [running.timeout_detail(), *_exception_notes(task)]
-            self._report_result(request, Outcome.TIMED_OUT, "; ".join(parts[::-1] if was_waiting else parts))
+            awaited = monitor.awaited_result if monitor is not None and was_waiting else None
+            self._report_result(request, Outcome.TIMED_OUT, *_describe_timeout(running, task, awaited))
         else:
             if request.action is Action.CHECK:
                 self.check_durations_ms[request.tag] = running.took_ms
             running.command_output = _find_command_output(task)
-            self._report_result(request, *_classify_result(task, request, cancelled=cancelled.done()))
+            outcome, reason, output, fault = _classify_result(kit, task, request, cancelled=cancelled.done())
+            self._report_result(request, outcome, reason, output, fault=fault)
 
     async def _wait_until_deadline(
         self, running: _RunningAction, kit: Kit[Any], task: asyncio.Task[Check]
@@ -374,11 +374,17 @@ class ActionRunner:
         result = await _perform(kit, request, monitor, partial(self.record_progress, request.tag))
         is_failed_check = request.action is Action.CHECK and result.health is Health.FAILED
         if is_failed_check and (reason := await self._interruptions.of_dependencies(request.tag)):
-            return Check.unknown(f"{result.why} ({reason})")
+            return Check.unknown(f"{result.why} ({reason})", output=result.output)
         return result
 
     def _report_result(
-        self, request: StartAction, outcome: Outcome, detail: str, fault: Fault = Fault.HERE
+        self,
+        request: StartAction,
+        outcome: Outcome,
+        detail: str,
+        output: str = "",
+        *,
+        fault: Fault = Fault.HERE,
     ) -> None:
         running = self._in_progress.pop(request.id)
         if running is self._latest.get(request.tag):
@@ -386,12 +392,15 @@ class ActionRunner:
             self._overtime.finish(request, outcome)
         more = self._queued_results >= BATCH_THRESHOLD
         # The detail may name a path that is not UTF-8, which neither the journal nor a report could encode.
-        detail = _truncate(self._redact(detail)).encode(errors="replace").decode()
+        detail, output = (
+            _truncate(self._redact(text)).encode(errors="replace").decode() for text in (detail, output)
+        )
         self._activity.add_result(
             request.tag,
             request.action,
             outcome,
             why=detail,
+            output=output,
             took_ms=running.took_ms,
             command_output=running.command_output,
         )
@@ -412,6 +421,7 @@ class ActionRunner:
                 lingers=bool(remnants),
                 failing_ms=self._measure_failure(running, outcome),
                 inferred=running.inferred,
+                output=output,
             )
         )
 
@@ -495,6 +505,18 @@ def _find_command_output(task: asyncio.Task[Check]) -> str:
     return cause.output if isinstance(cause, CommandFailed) else ""
 
 
+def _describe_timeout(
+    running: _RunningAction, task: asyncio.Task[Check], awaited: Check | None
+) -> tuple[str, str]:
+    """Return the reason and the output of a timeout. `awaited` is the result of an awaited health check."""
+    reason, notes = running.timeout_detail(), _exception_notes(task)
+    if awaited is not None:  # The last answer of that check is the decisive part, so it comes first.
+        return f"{awaited.why}; {reason}", awaited.output or "; ".join(notes)
+    # A kit may report a line of its application's log as progress.
+    progress = [f"last reported progress: {running.progress}"] if running.progress else []
+    return reason, "; ".join([*progress, *notes])
+
+
 def _exception_notes(task: asyncio.Task[Check]) -> list[str]:
     """Return the notes on a cancelled action's exception, which hold its command's last output."""
     try:
@@ -560,7 +582,7 @@ async def _start_and_wait(
         raise
     health = await wait()
     if health.health is Health.UNKNOWN:
-        raise WorksInPart(kit.tools.tag, action.value, health.why)
+        raise WorksInPart(kit.tools.tag, action.value, health.why, output=health.output)
     return health
 
 
@@ -583,7 +605,7 @@ async def _call(kit: Kit[Any], action: Action) -> Check:
             check: object = await kit.quick_check()
             if not isinstance(check, Check):
                 raise TypeError(f"quick_check returned {check!r}, not a Check")
-            return check
+            return separate_check(kit, check)
         case Action.RESTORE:
             await kit.restore()
         case Action.REMOVE:
@@ -598,32 +620,33 @@ async def _call(kit: Kit[Any], action: Action) -> Check:
 
 
 def _classify_result(
-    task: asyncio.Task[Check], request: StartAction, *, cancelled: bool
-) -> tuple[Outcome, str, Fault]:
-    """Map the result or exception of a completed kit task to an outcome, a detail text and a fault scope."""
+    kit: Kit[Any], task: asyncio.Task[Check], request: StartAction, *, cancelled: bool
+) -> tuple[Outcome, str, str, Fault]:
+    """Map the result or exception of a completed kit task to an outcome, a reason, an output and a scope."""
     if task.cancelled():
         detail = (
             ""
             if cancelled
             else "the action failed because it was cancelled inside the recovery kit, not by the agent"
         )
-        return (Outcome.CANCELLED if cancelled else Outcome.FAILED), detail, Fault.HERE
-    match task.exception():
-        case None:
-            check = task.result()
-            fault = Fault.EVERYWHERE if check.everywhere else Fault.IN_PART if check.say_again else Fault.HERE
-            return _OUTCOME_BY_HEALTH[check.health], str(check.why), fault
-        case Unanswered() as error:
-            return Outcome.UNKNOWN, str(error.reason), Fault.HERE
-        case WorksInPart() as error:
-            return Outcome.OK, str(error.reason), Fault.IN_PART
-        case error if request.action in MAY_BE_UNKNOWN and is_resource_exhaustion(error):
-            return Outcome.UNKNOWN, f"the host has run out of a system resource: {error}", Fault.HERE
-        case KitError() as error:
+        return (Outcome.CANCELLED if cancelled else Outcome.FAILED), detail, "", Fault.HERE
+    if (error := task.exception()) is None:
+        check = task.result()
+        fault = Fault.EVERYWHERE if check.everywhere else Fault.IN_PART if check.say_again else Fault.HERE
+        return _OUTCOME_BY_HEALTH[check.health], check.why, check.output, fault
+    reason, output = separate_error(kit, error)
+    match error:
+        case Unanswered():
+            return Outcome.UNKNOWN, reason, output, Fault.HERE
+        case WorksInPart():
+            return Outcome.OK, reason, output, Fault.IN_PART
+        case _ if request.action in MAY_BE_UNKNOWN and is_resource_exhaustion(error):
+            return Outcome.UNKNOWN, f"the host has run out of a system resource: {reason}", output, Fault.HERE
+        case KitError():
             fault = Fault.MISSING if error.missing else Fault.EVERYWHERE if error.everywhere else Fault.HERE
-            return Outcome.FAILED, str(error.reason), fault
-        case error:  # A bug in a kit must be reported, but must not crash the agent.
+            return Outcome.FAILED, reason, output, fault
+        case _:  # A bug in a kit must be reported, but must not crash the agent.
             _log.error(
                 "%s: %s failed because of a bug in the kit", request.tag, request.action.value, exc_info=error
             )
-            return Outcome.FAILED, f"the kit has a defect: {type(error).__name__}: {error}", Fault.HERE
+            return Outcome.FAILED, f"the kit has a defect: {reason}", output, Fault.HERE

@@ -32,6 +32,7 @@ class ActionResult(msgspec.Struct, frozen=True, kw_only=True):
     why: str
     time: float  # The end of the action.
     took_ms: int
+    output: str = ""  # The output that explains `why`.
 
 
 class OutputLine(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,9 +76,17 @@ class ActivityLog:
         self.needs_attention.set()
 
     def add_result(
-        self, tag: Tag, action: Action, outcome: Outcome, *, why: str, took_ms: int, command_output: str = ""
+        self,
+        tag: Tag,
+        action: Action,
+        outcome: Outcome,
+        *,
+        why: str,
+        took_ms: int,
+        output: str = "",
+        command_output: str = "",
     ) -> None:
-        """Record the result of an action. `why` must be free of secrets. A cancelled action has no result."""
+        """Record the result of an action. The texts must be masked. A cancelled action has no result."""
         if outcome is Outcome.CANCELLED:
             return
         if action in REMOVALS:
@@ -92,6 +101,7 @@ class ActivityLog:
             why=why,
             time=time.time(),
             took_ms=took_ms,
+            output=output,
         )
         if action in REMOVALS or is_stopped:
             return

@@ -26,13 +26,16 @@ from agent.core.context import NodeContext
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Action
 from agent.core.ids import Tag
+from agent.core.output import attach_output
 from agent.core.phrases import message
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Activity, Goal, ResourceRecord
 from agent.executor.health_checks import HealthMonitor
+from agent.executor.kit_output import separate_error
 from agent.executor.standby_records import StandbyRecords
 from agent.system.conditions import Conditions
-from recovery_kits.contract import Kit, KitError
+from agent.system.log import mark_output
+from recovery_kits.contract import Kit
 
 RETRY_BACKOFF_S = (1.0, 2.0, 5.0, 10.0, 30.0)  # Delays after consecutive failures; the last value repeats.
 STABLE_S = 30.0  # A restarted task counts as failing until it has run for this long.
@@ -164,15 +167,20 @@ class BackgroundTasks:
             try:
                 await method()
             except (Exception, SystemExit) as error:  # noqa: BLE001 (a kit must not end the agent)
-                reason = error.reason if isinstance(error, KitError) else f"{type(error).__name__}: {error}"
+                reason, output = separate_error(kit, error)
                 _log.warning(
-                    "%s: the background task %s failed and will be retried: %s", tag, task_kind.value, reason
+                    "%s: the background task %s failed and will be retried: %s",
+                    tag,
+                    task_kind.value,
+                    mark_output(reason, output),
                 )
                 delay_s = RETRY_BACKOFF_S[min(failures, len(RETRY_BACKOFF_S) - 1)]
                 self._conditions.set(
                     Kind.DUTY_BROKE,
                     f"{tag}/task",
-                    message("kit-task-failed", tag=tag, task=task_kind.value, why=reason),
+                    attach_output(
+                        message("kit-task-failed", tag=tag, task=task_kind.value, why=reason), output
+                    ),
                     tag=tag,
                     severity=Severity.WARNING,
                     announce=failures == 0,

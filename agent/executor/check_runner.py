@@ -12,9 +12,11 @@ from dataclasses import replace
 
 from agent.aws.timeouts import CALLS_PER_ACTION, GROWTH, time_budget
 from agent.config.model import AwsSetup
+from agent.core.output import join_output
 from agent.core.phrases import Phrase, message
 from agent.i18n import in_english
 from recovery_kits.contract import CommandFailed, Finding, KitError
+from recovery_kits.sdk.results import split_error
 
 CHECK_TIMEOUT_S = 5.0  # The timeout per resource. It is short because an operator waits for the result.
 MAX_CHECK_S = 55.0  # The API's clients wait longer than this for a request that checks access to AWS.
@@ -40,6 +42,7 @@ async def run_check(
     With `aws`, calls to AWS that time out are repeated. With `access`, a failure counts as a lack of access.
     """
     remedy = "fix the error that prevented this check from completing, then run the check again"
+    output = ""
     try:
         if aws is not None:
             return await check_access(check, aws, limit_s)
@@ -51,26 +54,29 @@ async def run_check(
             problem = message("check-incomplete", why=error.strerror)
         remedy = "find out which device, program or service made the check time out, then run the check again"
     except (Exception, SystemExit) as error:  # noqa: BLE001 (a kit must end neither the agent nor a command)
-        problem = message("check-incomplete", why=describe_error(error))
+        reason, output = describe_error(error)
+        problem = message("check-incomplete", why=reason)
     finding = own_finding(problem, remedy, certain=False)
     _log.info("A check of this host was inconclusive: %s", finding.problem)
-    return [replace(finding, access=access)]
+    return [replace(finding, access=access, output=output)]
 
 
-def describe_error(error: BaseException) -> str:
-    """Return the reason why a call of a kit has raised `error`."""
+def describe_error(error: BaseException) -> tuple[str, str]:
+    """Return the reason why a call of a kit has raised `error`, and the output that explains it."""
     if isinstance(error, KitError):
-        return error.reason
+        return error.reason, error.output
     if isinstance(error, CommandFailed | OSError):
-        return str(error)
-    return f"the kit has a defect: {type(error).__name__}: {error}"
+        return split_error(error)
+    return f"the kit has a defect: {type(error).__name__}", str(error)
 
 
 def without_repeats(found: Iterable[tuple[str, Finding]]) -> list[tuple[str, Finding]]:
     """Return, for each subject, only the first finding with the same problem or the same missing file."""
     unique = dict[tuple[str, str], tuple[str, Finding]]()
     for about, finding in found:
-        unique.setdefault((about, finding.path or finding.problem), (about, finding))
+        unique.setdefault(
+            (about, finding.path or join_output(finding.problem, finding.output)), (about, finding)
+        )
     return list(unique.values())
 
 

@@ -18,8 +18,10 @@ from agent.core.effects import MOMENTARY, Kind, Severity
 from agent.core.enums import Quorum
 from agent.core.ids import FOREVER, HierarchyId, NodeId, Tag
 from agent.core.model import Hierarchy, Limits
+from agent.core.phrases import Text
 from agent.core.protocol_version import CURRENT_VERSION
 from agent.executor.kit_conditions import ResourceConditions
+from agent.executor.kit_output import separate_text
 from agent.executor.labelled_processes import LabelledRun
 from agent.executor.preflight import dependencies_of
 from agent.process.app_cgroup import AppCgroupMover
@@ -87,7 +89,7 @@ class KitFactory:
         replicas_of: Callable[[HierarchyId, Tag], Replicas] = no_replicas,
         state_dir: Path = Path("/var/lib/kagemusha"),
         secrets: Callable[[str], tuple[bytes, ...]] = no_secrets,
-        emit: Callable[[Kind, Severity, str, Tag], None] = lambda _kind, _severity, _text, _tag: None,
+        emit: Callable[[Kind, Severity, Text, Tag], None] = lambda _kind, _severity, _text, _tag: None,
         progress: Callable[[Tag, str], None] = lambda _tag, _text: None,
         conditions: Conditions | None = None,
     ) -> None:
@@ -186,6 +188,9 @@ class KitFactory:
         def log(line: str) -> None:
             self._log_line(setup.tag, line)
 
+        def warn(event: Kind, text: str) -> None:
+            self._emit(event, Severity.WARNING, separate_text(kind, text), tag)
+
         # A check script may start the application, whose processes `agent.runtime.footprints` must find.
         run_script = partial(self.run, label=script_label_for(self._runtime_dir, tag))
         tools = Tools(
@@ -202,11 +207,11 @@ class KitFactory:
             mounts=self._mounts(config, tag) if issubclass(kind, RunsUnit) else (),
             secrets=self._secrets,
             log=log,
-            tell=lambda text: self._emit(Kind.RESOURCE_RECOVERED, Severity.WARNING, text, tag),
-            report_forced_stop=lambda text: self._emit(Kind.STOP_FORCED, Severity.WARNING, text, tag),
+            tell=partial(warn, Kind.RESOURCE_RECOVERED),
+            report_forced_stop=partial(warn, Kind.STOP_FORCED),
             tell_pool=partial(self._emit_pool_event, tag),
             progress=partial(self._progress, tag),
-            conditions=ResourceConditions(self._conditions, hierarchy.name, tag),
+            conditions=ResourceConditions(self._conditions, hierarchy.name, tag, kind),
             flows=self.flows,
             planned_stops=self.planned_stops,
             share_timer=lambda: self.share_timer(tag),

@@ -84,7 +84,7 @@ class Verdict:
         elif not 0 < self._failures < self.fall:
             self.check = result
         elif self.check.health is Health.UNKNOWN:
-            self.check = Check.unknown(result.why)
+            self.check = Check.unknown(result.why, output=result.output)
 
 
 class HealthMonitor:
@@ -107,6 +107,7 @@ class HealthMonitor:
         self.dependency_may_recover = False  # Whether a dependency may still be recovering from a crash.
         self.is_awaited = False  # Whether the kit has started the resource, and the action awaits the check.
         self.awaited_time = 0.0  # The time at which the latest such wait began.
+        self.awaited_result = _NO_RESULT  # The last result of the check during that wait.
         self.task: asyncio.Task[None] | None = None
         self.verdict = self._new_verdict()
         # Resolved when the running monitor has its first result, or is stopped.
@@ -116,7 +117,11 @@ class HealthMonitor:
     def check(self) -> Check:
         """Return the result to add to the kit's check while the resource is in service."""
         check = self.verdict.check
-        return Check.unknown(check.why) if self.probe.tracked and check.health is Health.FAILED else check
+        return (
+            Check.unknown(check.why, output=check.output)
+            if self.probe.tracked and check.health is Health.FAILED
+            else check
+        )
 
     async def wait_until_passing(
         self,
@@ -133,6 +138,7 @@ class HealthMonitor:
         """
         self.is_awaited = True
         self.awaited_time = time.time()
+        self.awaited_result = _NO_RESULT
         progress = f"waiting for the health check of {self.probe.settings.target}"
         report_progress(progress)
         clock, result = asyncio.get_running_loop().time, _NO_RESULT
@@ -140,6 +146,7 @@ class HealthMonitor:
         previous_s, has_responded, warm_up_ms = clock(), False, 0
         try:
             while (result := await self.probe.run()).health is Health.FAILED:
+                self.awaited_result = result
                 if self.probe.symptom.is_response and not has_responded:
                     has_responded = True
                     self._on_responding()
@@ -151,17 +158,15 @@ class HealthMonitor:
                 ):
                     if sum(failing_s[symptom] for symptom in symptoms) * 1_000 >= timeout_ms:
                         return Check.failed(
-                            f"{result.why} (start timeout of {format_duration(timeout_ms)} exceeded)"
+                            f"{result.why} (start timeout of {format_duration(timeout_ms)} exceeded)",
+                            output=result.output,
                         )
                 if self.probe.settings.start_timeout_ms is not None:
                     report_progress(progress)  # The start timeout may be longer than that of the action.
                 previous_s = clock()
-                if watch is not None and (reason := await watch.exit_reason()):
-                    return Check.failed(reason)
+                if watch is not None and (failure := await watch.find_exit()):
+                    return failure
                 await asyncio.sleep(min(self.probe.settings.interval_ms / 1_000, START_POLL_INTERVAL_S))
-        except asyncio.CancelledError as cancelled:
-            cancelled.add_note(result.why)
-            raise
         finally:
             self.is_awaited = False
         self.verdict = self._new_verdict(result)
@@ -298,7 +303,9 @@ class HealthChecks:
                 passed_s = due_s - interval_s
             elif reason := await self._find_interruption(tag, monitor.probe, passed_s):
                 is_short = clock() - passed_s < interval_s + QUIET_RESTART_S
-                result = before if is_short else Check.unknown(f"{result.why} ({reason})")
+                result = (
+                    before if is_short else Check.unknown(f"{result.why} ({reason})", output=result.output)
+                )
             monitor.verdict.record(result, due_s - interval_s)
             monitor.release_waiters()
             self._report(tag, monitor, before)
@@ -344,7 +351,8 @@ class HealthChecks:
         check = monitor.verdict.check
         if monitor.probe.tracked:
             is_negative = monitor.verdict.is_from_failure and monitor.probe.failed_as_expected
-            result = TrackResult(check.health, shorten_reason(self._redact(check.why)), is_negative)
+            why, output = (shorten_reason(self._redact(text)) for text in (check.why, check.output))
+            result = TrackResult(check.health, why, is_negative, output)
             if self._records[tag].track != result:
                 self._feed(Tracked(boottime_ms(), tag, result))
         if monitor.in_service and check.health is not (Health.OK if before is _NO_RESULT else before.health):

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import Any
 
 from agent.core.effects import Kind
 from agent.core.ids import HierarchyId, Tag
 from agent.core.phrases import Text, message
+from agent.executor.kit_output import separate_text
 from agent.system.conditions import Conditions
+from recovery_kits.contract import Kit
 from recovery_kits.sdk.tools import KitConditions
 
 
@@ -18,16 +21,18 @@ class ResourceConditions(KitConditions):
     table: Conditions
     hierarchy: HierarchyId
     tag: Tag
+    kit: type[Kit[Any]]
     _keys: dict[tuple[str, str], None] = field(default_factory=dict)  # The active kinds and subjects.
 
     def set(self, kind: str, subject: str, text: Text) -> None:
         """Activate or update a condition of the resource."""
+        text = separate_text(self.kit, text)
         self.table.set(Kind(kind), f"{self.tag}/{subject}", text, hierarchy=self.hierarchy, tag=self.tag)
         self._keys[kind, subject] = None
 
     def clear(self, kind: str, subject: str, text: Text | None = None) -> None:
         """End a condition of the resource, if it is active."""
-        self.table.clear(Kind(kind), f"{self.tag}/{subject}", text)
+        self.table.clear(Kind(kind), f"{self.tag}/{subject}", text and separate_text(self.kit, text))
         self._keys.pop((kind, subject), None)
 
     def clear_all(self) -> None:

@@ -18,7 +18,9 @@ from agent.config.model import AwsSetup, Config
 from agent.config.toml.positions import KeyPath, find_lines, show_key
 from agent.core.ids import NodeId, Tag
 from agent.core.model import Cluster, Thing
+from agent.core.output import join_output
 from agent.executor.check_runner import CHECK_TIMEOUT_S, check_timeout_s, run_check
+from agent.executor.kit_output import separate_finding
 from agent.executor.probe import NO_PROBES, Probe
 from recovery_kits.contract import EVERY_PART, Finding, Kit, KitError, Part
 
@@ -38,7 +40,7 @@ _log = logging.getLogger(__name__)
 class ResourceProblem(msgspec.Struct, frozen=True):
     """A finding that makes a node reject a configuration. Nodes exchange it."""
 
-    text: str  # The tag, the problem and the remedy, for the operator.
+    text: str  # The tag, the problem with its output, and the remedy, for the operator.
     tag: str
     code: str  # See `Finding.code`.
 
@@ -81,7 +83,11 @@ async def preflight_problems(
         *await find_alias_conflicts(kits, tags),
     ]
     return [
-        ResourceProblem(f"{tag}: {locate(tag, finding).problem} ({finding.remedy})", tag, finding.code)
+        ResourceProblem(
+            f"{tag}: {join_output(locate(tag, finding).problem, finding.output)} ({finding.remedy})",
+            tag,
+            finding.code,
+        )
         for tag, finding in found
     ]
 
@@ -126,7 +132,8 @@ async def validation_findings(
 
 async def validate_resource(kit: Kit[Any], probe: Probe | None) -> list[Finding]:
     """Return the findings of a resource's kit and of its health check. Call it through `run_check`."""
-    return [*await kit.validate(), *(await probe.validate() if probe else ())]
+    of_kit = [separate_finding(kit, finding) for finding in await kit.validate()]
+    return [*of_kit, *(await probe.validate() if probe else ())]
 
 
 def provider_of(

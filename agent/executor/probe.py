@@ -78,6 +78,7 @@ class ProbeProblem(NamedTuple):
     time: float
     is_response: bool
     is_expired: bool  # The server's certificate has expired.
+    output: str = ""  # The output of the check's command.
 
 
 _SYMPTOM_BY_STATUS: Mapping[int, Symptom] = {
@@ -173,7 +174,9 @@ class Probe:
             self.last_problem = None
             return result
         is_response = result.health is Health.FAILED and self.symptom.is_response
-        self.last_problem = ProbeProblem(result.why, time.time(), is_response, self._has_met_expiry)
+        self.last_problem = ProbeProblem(
+            result.why, time.time(), is_response, self._has_met_expiry, result.output
+        )
         return replace(result, why=_reason_prefix(self.settings, result.health) + result.why)
 
     async def validate(self) -> list[Finding]:
@@ -219,7 +222,9 @@ class Probe:
             self._tls = None  # The CA file may be replaced before the next check.
             self._has_met_expiry = error.verify_code == _CERTIFICATE_EXPIRED
             return Check.unknown(f"the server's certificate is not trusted: {error.verify_message}")
-        except (BadResponseError, CommandFailed, ssl.SSLError) as error:
+        except CommandFailed as error:
+            return replace(self._fail(error.summary), output=error.last_lines)
+        except (BadResponseError, ssl.SSLError) as error:
             return self._fail(str(error))
         except (MemoryError, RuntimeError) as error:  # The host has run out of memory or threads.
             return Check.unknown(f"cannot run it on this host: {error!r}")

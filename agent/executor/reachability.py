@@ -24,8 +24,10 @@ from agent.core.events import ReachFound
 from agent.core.ids import PathId, Tag
 from agent.core.messages import ReachabilityReport
 from agent.core.model import Hierarchy
+from agent.executor.kit_output import separate_error
 from agent.system.clock import boottime_ms
-from recovery_kits.contract import Kit, KitError
+from agent.system.log import mark_output
+from recovery_kits.contract import Kit
 
 POLL_INTERVAL_S = 1.0
 POLL_TIMEOUT_S = 3.0
@@ -95,12 +97,10 @@ class ReachabilityMonitor:
         try:
             async with asyncio.timeout(POLL_TIMEOUT_S):
                 targets = await kit.reach()
-        except KitError as error:
-            reason = error.reason
         except TimeoutError:
             reason = f"the kit did not respond within {POLL_TIMEOUT_S:g} s"
         except (Exception, SystemExit) as error:  # noqa: BLE001 (a kit must not end the agent)
-            reason = f"{type(error).__name__}: {error}"
+            reason = mark_output(*separate_error(kit, error))
         else:
             self._errors.pop(tag, None)
             self._failures.pop(tag, None)

@@ -12,6 +12,7 @@ from typing import Any
 from agent.core.enums import Health
 from agent.core.ids import Tag
 from agent.executor.exit_monitor import has_processes
+from agent.executor.kit_output import separate_check
 from recovery_kits.contract import Check, CommandFailed, Kit, KitError
 
 CHECK_INTERVAL_S = 2.0
@@ -26,26 +27,26 @@ class StartWatch:
         self._tag, self._kit, self._has_run, self._failures = tag, kit, kit.kind in _VERIFIED_STARTS, 0
         self._due_s: float | None = None
 
-    async def exit_reason(self) -> str:
-        """Run the kit's check if it is due, and return why the application is gone, or ""."""
+    async def find_exit(self) -> Check | None:
+        """Run the kit's check if it is due, and return a failure if the application is gone."""
         clock = asyncio.get_running_loop().time
         if self._due_s is None:
             self._due_s = clock() + CHECK_INTERVAL_S
         if clock() < self._due_s or not self._kit.can_check(self._kit.parameters):
-            return ""
+            return None
         check = await self._check()
         self._due_s = clock() + CHECK_INTERVAL_S
         self._has_run = self._has_run or check.health is Health.OK
         is_gone = self._has_run and check.health is Health.FAILED and not has_processes(self._tag, self._kit)
         self._failures = self._failures + 1 if is_gone else 0
-        return (
-            f"the application exited after its start: {check.why}" if self._failures >= MIN_FAILURES else ""
-        )
+        if self._failures < MIN_FAILURES:
+            return None
+        return Check.failed(f"the application exited after its start: {check.why}", output=check.output)
 
     async def _check(self) -> Check:
         try:
             # The health check pauses meanwhile, so a slow check must not take its whole timeout.
             async with asyncio.timeout(CHECK_INTERVAL_S):
-                return await self._kit.quick_check()
+                return separate_check(self._kit, await self._kit.quick_check())
         except (OSError, KitError, CommandFailed) as error:
             return Check.unknown(str(error))

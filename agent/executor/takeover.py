@@ -59,11 +59,12 @@ async def uncertain_on_error(findings: list[Finding], subject: str) -> AsyncIter
         async with asyncio.timeout(KIT_TIMEOUT_S):
             yield
     except (Exception, SystemExit) as error:  # noqa: BLE001 (a kit must not end the agent)
-        reason = describe_error(error) or f"there was no result within {KIT_TIMEOUT_S:g} s"
+        reason, output = describe_error(error)
     else:
         return
     remedy = "fix this error, then run the check again"
-    findings.append(Finding(f"cannot determine {subject}: {reason}", remedy, certain=False))
+    reason = reason or f"there was no result within {KIT_TIMEOUT_S:g} s"
+    findings.append(Finding(f"cannot determine {subject}: {reason}", remedy, certain=False, output=output))
 
 
 class TakeoverVerifier:

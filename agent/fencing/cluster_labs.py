@@ -102,32 +102,25 @@ class ClusterLabsFence:
         """
         timeout_s = loaded.target.limit_ms / 1_000
         result = await _run_agent(loaded, "off", deadline - time.monotonic() - timeout_s * STATUS_SHARE)
-        off_output = loaded.masked_output(result) or f"exited with code {result.code}"
         if not loaded.target.has_status:
             if result.code == 0:
-                return f"{loaded.target.agent} reported a successful power-off: {off_output}"
+                return f"{loaded.target.agent} reported a successful power-off"
             raise _failure(loaded, result, "off")
         pause_s = POLL_S
         while (remaining_s := deadline - time.monotonic()) > 0:
             status = await _run_agent(loaded, "status", remaining_s)
             if status.code == 2 and _OFF.search(status.output):
-                return (
-                    f"{loaded.target.agent} reported {loaded.masked_output(status)} "
-                    f"(action off: {off_output})"
-                )
+                return f"{loaded.target.agent} reported that the power is off"
             last = result if status.code is None else status  # A `status` call that timed out shows nothing.
             # Give up if `off` failed and nothing indicates that a power-off is in progress.
             if result.code != 0 and _INDETERMINATE_STATUS not in last.output:
                 raise _failure(loaded, result, "off")
             await asyncio.sleep(min(pause_s, max(0, deadline - time.monotonic())))
             pause_s = min(pause_s * 1.5, POLL_MAX_S)
-        text = (
-            f"{loaded.target.agent} did not confirm within {timeout_s:g} s that the node is off "
-            f"(action off: {off_output})"
-        )
+        text = f"{loaded.target.agent} did not confirm within {timeout_s:g} s that the node is off"
         if _INDETERMINATE_STATUS in result.output:
             text += '. fence_aws cannot confirm that a terminated instance is off; use kind = "ec2" instead'
-        raise FenceUnconfirmedError(text)
+        raise FenceUnconfirmedError(text, output=loaded.masked_output(result))
 
     async def _power_on(self, loaded: _LoadedTarget) -> str:
         """Power a fenced node on again, and return the outcome as a suffix for the evidence text.
@@ -138,7 +131,7 @@ class ClusterLabsFence:
         return (
             ", and the node was powered on again"
             if result.code == 0
-            else f"; powering the node on again failed: {loaded.masked_output(result)}"
+            else f"; powering the node on again failed: {_failure(loaded, result, 'on')}"
         )
 
     async def findings(self) -> list[Finding]:
@@ -179,13 +172,14 @@ def _failure(
     The failure is permanent only if the output contains a known configuration error.
     """
     label = f"{loaded.target.agent}: action {action}"
+    output = loaded.masked_output(result)
     if result.code is None:
-        return FenceUnconfirmedError(f"{label} timed out: {loaded.masked_output(result)}")
-    text = f"{label} exited with code {result.code}: {loaded.masked_output(result) or '(no output)'}"
+        return FenceUnconfirmedError(f"{label} timed out", output=output)
+    text = f"{label} exited with code {result.code}"
     for marker, remedy in _PERMANENT_ERRORS.items():
         if marker in result.output:
-            return FenceFailedError(text, remedy.replace("AGENT", loaded.target.agent))
-    return FenceUnconfirmedError(text)
+            return FenceFailedError(text, remedy.replace("AGENT", loaded.target.agent), output=output)
+    return FenceUnconfirmedError(text, output=output)
 
 
 async def _read_secrets(target: ClusterLabsTarget) -> _LoadedTarget:
@@ -229,8 +223,11 @@ async def _check_target(target: ClusterLabsTarget) -> list[Finding]:
         return [*found, Finding(str(unconfirmed), "run the check again", certain=False)]
     if result.code != 0:
         failure = _failure(loaded, result, "monitor")
-        found.append(Finding(str(failure), "fix the error that the fence agent reports, then check again"))
+        remedy = "fix the error that the fence agent reports, then check again"
+        found.append(Finding(str(failure), remedy, output=failure.output))
     elif "unknown option" in result.output:
         remedy = f"correct the options; `{target.agent} -o metadata` lists the valid ones"
-        found.append(Finding(loaded.masked_output(result), remedy))
+        found.append(
+            Finding(f"{target.agent} has ignored an option", remedy, output=loaded.masked_output(result))
+        )
     return found

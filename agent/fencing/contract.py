@@ -20,6 +20,10 @@ from agent.core.ids import NodeId
 class FenceError(Exception):
     """The base class of errors after which the target node is not confirmed to be fenced."""
 
+    def __init__(self, text: str, *, output: str = "") -> None:
+        super().__init__(text)
+        self.output = output  # What the fence agent has printed.
+
 
 class FenceFailedError(FenceError):
     """Fencing failed permanently, for example because access was denied or the target was not found.
@@ -27,8 +31,8 @@ class FenceFailedError(FenceError):
     A retry cannot succeed until an operator acts.
     """
 
-    def __init__(self, text: str, remedy: str) -> None:
-        super().__init__(f"{text} ({remedy})" if remedy else text)
+    def __init__(self, text: str, remedy: str, *, output: str = "") -> None:
+        super().__init__(f"{text} ({remedy})" if remedy else text, output=output)
         self.text, self.remedy = text, remedy  # The problem, and the action that the operator should take.
 
 

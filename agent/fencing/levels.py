@@ -50,10 +50,11 @@ class NotFencedError(Exception):
     `failures` has the name and the last error message of each level.
     """
 
-    def __init__(self, node: NodeId, failures: Sequence[tuple[str, str]]) -> None:
+    def __init__(self, node: NodeId, failures: Sequence[tuple[str, str]], output: str = "") -> None:
         details = "; ".join(f"{level}: {text}" for level, text in failures)
         super().__init__(f"could not fence {node}: {details or 'no fencing is configured'}")
         self.node, self.failures = node, tuple(failures)
+        self.output = output  # What the fence agents have printed.
 
 
 class Levels:
@@ -72,12 +73,14 @@ class Levels:
         If all levels fail, raise `NotFencedError` with the last error of each.
         """
         failures: list[tuple[str, str]] = []
+        outputs: list[str] = []
         for level in self._levels:
             try:
                 return Fenced(node, level.name, await _fence_with_retries(level, node))
             except (FenceFailedError, FenceUnconfirmedError) as error:
                 failures.append((level.name, str(error)))
-        raise NotFencedError(node, failures)
+                outputs.append(error.output)
+        raise NotFencedError(node, failures, "; ".join(filter(None, outputs)))
 
 
 async def _fence_with_retries(level: Level, node: NodeId) -> str:

@@ -21,6 +21,7 @@ from typing import NoReturn
 from agent.config.model import SelfFence
 from agent.fencing import guardian
 from agent.system.command import run
+from agent.system.log import mark_output
 from agent.system.realtime import raise_thread_priority
 from agent.system.spawner import Lane
 from agent.system.threads import start_thread
@@ -66,10 +67,8 @@ async def _run_command(command: tuple[str, ...], timeout_s: float, log: Callable
     if result.code is None:
         log(f"the self-fence command {command[0]} timed out after {timeout_s:g} s")
     elif result.code != 0:
-        log(
-            f"the self-fence command {command[0]} exited with code {result.code}: "
-            f"{result.output.strip() or '(no output)'}"
-        )
+        failure = f"the self-fence command {command[0]} exited with code {result.code}"
+        log(mark_output(failure, " ".join(result.output.split())))
 
 
 class _EmergencyLogger:

@@ -13,9 +13,10 @@ class NotSentError(Exception):
     The string form is `REASON (SUGGESTED FIX)`.
     """
 
-    def __init__(self, reason: str, hint: str = "") -> None:
+    def __init__(self, reason: str, hint: str = "", *, output: str = "") -> None:
         super().__init__(f"{reason} ({hint})" if hint else reason)
         self.reason, self.hint = reason, hint
+        self.output = output  # What the destination's script has printed.
 
 
 class Destination(Protocol):

@@ -44,6 +44,7 @@ class Announcement(msgspec.Struct, frozen=True, kw_only=True):
     is_certain: bool = True  # False if the service may have kept running beyond a partition
     why: dict[str, Any]  # the phrase for the cause
     what: dict[str, Any]  # the phrase for the complete sentence
+    separates_output: bool = False  # whether these phrases are known to have no output in their sentences
 
     @property
     def subject(self) -> Subject:

@@ -5,6 +5,7 @@ A message states what happened, what the cluster did, and what the operator stil
 Invariants:
 - Texts have a bounded length, and contain no control characters that a mail header, terminal or log would
   interpret.
+- Only a destination with `include_output` gets what an application, a script or a check has printed.
 """
 
 from __future__ import annotations
@@ -18,9 +19,11 @@ import msgspec
 
 from agent.core.effects import Notice, Severity
 from agent.core.ids import NodeId
+from agent.core.output import find_output
 from agent.core.phrases import Phrase, message
 from agent.i18n import texts
-from agent.notify.incident import read_announcement
+from agent.notify.disclosure import disclose_notice
+from agent.notify.incident import Announcement, read_announcement
 
 VERSION = 1  # The version of the JSON format. Keys may be added without incrementing it.
 MAX_TEXT_LENGTH = 2_000  # in characters; a notice may quote any amount of script output
@@ -52,6 +55,10 @@ class NoticeLogEntry(Protocol):
     def kind(self) -> str:
         """Return the notice's kind as a string, which may be a kind that only a later release defines."""
 
+    @property
+    def separates_output(self) -> bool:
+        """Return whether the notice's sentences are known to contain no output of an application."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class NoticeMessage:
@@ -75,6 +82,7 @@ class NoticeMessage:
     action: str | None = None
     took_ms: int | None = None
     reason: str | None = None
+    output: str | None = None  # the output with which `text` ends, for a destination with `include_output`
     language: str = "en"  # the language of `happened`, `text`, `did` and `left`
     incident_id: str | None = None  # shared by all messages about one incident
     incident_state: str | None = None  # "open" | "resolved"
@@ -142,21 +150,44 @@ class NoticeMessage:
 
 
 def build_message(
-    entry: NoticeLogEntry, cluster: str, language: str = "en", *, shown_as: Notice | None = None
+    entry: NoticeLogEntry,
+    cluster: str,
+    language: str = "en",
+    *,
+    shown_as: Notice | None = None,
+    with_output: bool = False,
 ) -> NoticeMessage:
     """Build the message for a notice log entry, or for the notice `shown_as` in its place.
 
     An INFO notice never asks the operator to act, whatever its kind.
     """
-    notice, catalogue = shown_as or entry.notice, texts(language)
+    original, catalogue = shown_as or entry.notice, texts(language)
+    notice = disclose_notice(original, separates_output=entry.separates_output, with_output=with_output)
+    built = _build_plain(entry, notice, cluster, language)
+    # The notice as a guest sees it lacks the fields that identify an incident.
+    if (announcement := read_announcement(original)) is not None:
+        built = _add_incident(built, announcement, notice, may_advise=with_output or entry.separates_output)
+    output = find_output(original.phrase)
+    if with_output:
+        return replace(built, output=one_line(output) or None)
+    if notice.severity is Severity.INFO or (entry.separates_output and not output):
+        return built
+    return replace(
+        built, left=catalogue.render(message("message-read-output", node=entry.node, then=built.left))
+    )
+
+
+def _build_plain(entry: NoticeLogEntry, notice: Notice, cluster: str, language: str) -> NoticeMessage:
+    """Build the message for `notice`, which is shown in place of the notice of `entry`."""
+    catalogue = texts(language)
     explanation = catalogue.notice[notice.kind.value]
-    built = NoticeMessage(
+    return NoticeMessage(
         cluster=cluster,
         node=entry.node,
         id=entry.id,
         time=iso_time(entry.time),
         severity=notice.severity.value,
-        kind=shown_as.kind.value if shown_as else entry.kind,
+        kind=entry.kind if notice.kind is entry.notice.kind else notice.kind.value,
         happened=explanation.happened,
         text=one_line(catalogue.render_event(notice.phrase, notice.text)),
         did=explanation.did,
@@ -169,11 +200,16 @@ def build_message(
         reason=notice.reason.word if notice.reason else None,
         language=language,
     )
-    if (announcement := read_announcement(notice)) is None:
-        return built
+
+
+def _add_incident(
+    built: NoticeMessage, announcement: Announcement, notice: Notice, *, may_advise: bool
+) -> NoticeMessage:
+    """Return a message with the ID, the state and the action of the incident that it announces."""
+    catalogue = texts(built.language)
     if announcement.is_about_client_path or announcement.condition:
         built = replace(built, did=catalogue.render(message("incident-no-action")))
-    if advice := announcement.what.get("advice"):
+    if may_advise and (advice := announcement.what.get("advice")):
         built = replace(built, left=one_line(catalogue.render(advice, built.left)))
     return replace(
         built,
@@ -181,7 +217,7 @@ def build_message(
             message("incident-resolved" if announcement.resolved else "incident-opened")
         ),
         did=catalogue.render(message("incident-monitors")) if announcement.resolved else built.did,
-        incident_id=announcement.incident_id(cluster),
+        incident_id=announcement.incident_id(built.cluster),
         incident_state="resolved" if announcement.resolved else "open",
         headline=one_line(texts().render_event(notice.phrase, notice.text)),
     )

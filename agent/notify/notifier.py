@@ -144,6 +144,7 @@ class Notifier:
             node=self._me,
             conditions=self._conditions,
             language=setup.table.language,
+            with_output=setup.table.include_output,
             may_be_clone=lambda: self._get_metrics().may_be_clone,
         )
 

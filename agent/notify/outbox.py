@@ -18,9 +18,11 @@ import random
 import time
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Protocol
 
 from agent.core.effects import Kind, Notice, Severity
+from agent.core.output import attach_output
 from agent.core.phrases import Text, message
 from agent.notify.contract import Destination, NotSentError
 from agent.notify.cursor import CorruptPositionError, PositionFile
@@ -28,6 +30,7 @@ from agent.notify.message import NoticeLogEntry, NoticeMessage, build_message, d
 from agent.notify.takeover import as_failover
 from agent.system.blocking import shielded
 from agent.system.conditions import Conditions
+from agent.system.log import mark_output
 
 MAX_RETRY_DELAY_S = 300.0
 URGENT_RETRY_S = 2.0  # New alarms and incidents cause at most one retry in this time.
@@ -67,9 +70,13 @@ class Outbox:
         node: str,
         conditions: Conditions,
         language: str = "en",
+        with_output: bool = False,
         may_be_clone: Callable[[], bool] = lambda: False,
     ) -> None:
         self._language, self._may_be_clone = language, may_be_clone
+        self._build_message = partial(
+            build_message, cluster=cluster, language=language, with_output=with_output
+        )
         self._clone_alarm_id = 0  # the last alarm that was sent ahead of the backlog
         self._name, self._destination, self._notice_filter, self._source = (
             name,
@@ -207,17 +214,17 @@ class Outbox:
     def _select(self, entry: NoticeLogEntry, earlier: Iterable[Notice]) -> NoticeMessage | None:
         """Return the message for `entry`, or None if the filters reject it, also as a failover."""
         if self._notice_filter(entry.notice):
-            return build_message(entry, self._cluster, self._language)
+            return self._build_message(entry)
         failover = as_failover(entry.notice, entry.node, earlier)
         if failover is None or not self._notice_filter(failover):
             return None
-        return build_message(entry, self._cluster, self._language, shown_as=failover)
+        return self._build_message(entry, shown_as=failover)
 
     async def _try_send(self, message: NoticeMessage) -> bool:
         try:
             await self._destination.send(message)
         except NotSentError as error:
-            self._record_failure(str(error))
+            self._record_failure(str(error), error.output)
             return False
         except Exception as error:  # noqa: BLE001 (a bug in a notification must never stop the agent)
             _log.exception("internal error in Kagemusha while sending to the destination %s", self._name)
@@ -226,13 +233,17 @@ class Outbox:
         self._record_success()
         return True
 
-    def _record_failure(self, reason: str) -> None:
+    def _record_failure(self, reason: str, output: str = "") -> None:
         now = time.monotonic()
         if self._failing_since is None:
             self._failing_since = now
-            _log.warning("cannot deliver notices to the destination %s, will retry: %s", self._name, reason)
+            _log.warning(
+                "cannot deliver notices to the destination %s, will retry: %s",
+                self._name,
+                mark_output(reason, output),
+            )
         elif now - self._failing_since >= REPORT_FAILURE_AFTER_S:
-            text = message("destination-fails", name=self._name, why=reason)
+            text = attach_output(message("destination-fails", name=self._name, why=reason), output)
             self._conditions.set(Kind.DESTINATION_FAILED, self._name, text)
 
     def _record_success(self) -> None:

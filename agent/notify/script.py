@@ -46,8 +46,7 @@ class ScriptDestination:
                 "increase the destination's `timeout`, or make the program finish sooner",
             )
         if result.code != 0:
-            output = self._quote(result.output) or "(no output)"
-            raise NotSentError(f"{name} exited with code {result.code}: {output}")
+            raise NotSentError(f"{name} exited with code {result.code}", output=self._quote(result.output))
 
     def _quote(self, output: str) -> str:
         # The second masking covers a secret that a document had escaped.

@@ -8,6 +8,7 @@ from enum import Enum
 
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Hierarchy
+from agent.core.phrases import Text
 
 
 class Mode(Enum):
@@ -71,6 +72,6 @@ class Worker:
     resting: bool = False  # in maintenance: it gets no new instances and keeps its existing ones
     vacates: bool = False  # in maintenance with `--move`: its instances move to other workers
     instances: Mapping[HierarchyId, InstanceState] = field(default_factory=dict)
-    why: Mapping[HierarchyId, str] = field(default_factory=dict)  # the reason for each failed instance
+    why: Mapping[HierarchyId, Text] = field(default_factory=dict)  # the reason for each failed instance
     # The duration of each pool's last start.
     starts_ms: Mapping[HierarchyId, int] = field(default_factory=dict)

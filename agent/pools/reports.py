@@ -15,6 +15,7 @@ class InstanceView(msgspec.Struct, frozen=True, kw_only=True):
     state: str  # "up", "starting", "stopping", "down", "failed", or "lost" if the node is unreachable
     stopped: bool = False  # whether an operator stopped the instance on this node only
     why: str = ""  # the reason for a failure
+    output: str = ""  # the output of the application, script or check with which `why` ends
     cpu: float | None = None  # None if unknown, as on an unreachable node
     memory_free_mib: int | None = None  # None if unknown, as on an unreachable node
     member: str = ""  # its backend name in the load balancers; "" if it is in none

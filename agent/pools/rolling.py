@@ -17,7 +17,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from agent.core.ids import NodeId
-from agent.core.phrases import Phrase, message
+from agent.core.phrases import Phrase, Text, message
 from agent.pools.model import InstanceState, PoolSpec, Worker
 from agent.pools.state import PoolState, Roll, Step
 
@@ -135,7 +135,7 @@ def _next_step(pool_state: PoolState, roll: Roll, state: InstanceState, at_ms: i
     return pool_state
 
 
-def handle_program_exit(pool_state: PoolState, node: NodeId, error: str, at_ms: int) -> PoolState | Halt:
+def handle_program_exit(pool_state: PoolState, node: NodeId, error: Text, at_ms: int) -> PoolState | Halt:
     """Advance the rolling update after its program has exited on `node`, or halt it if `error` is set."""
     roll = pool_state.roll
     if roll is None or roll.now != node or roll.step is not Step.RUN or roll.halted:

@@ -38,6 +38,7 @@ from agent.core.effects import Kind, Severity
 from agent.core.enums import PeerStanding
 from agent.core.ids import NodeId
 from agent.core.messages import RpcRequest
+from agent.core.output import attach_output
 from agent.core.phrases import Phrase, Text, message
 from agent.core.protocol_version import NEW_MESSAGE_TYPES
 from agent.i18n import in_english
@@ -582,7 +583,9 @@ class ConfigCoordinator:
         previous, retry_at = self._rejected_catch_up, self._context.clock.monotonic() + delay_s
         self._rejected_catch_up = _RejectedCatchUp(response.digest, result.text, retry_at)
         if previous[:2] != self._rejected_catch_up[:2]:
-            warning = message("config-not-taken", number=response.number, peer=peer, why=result.message)
+            # The response is meant for an operator, and may quote the output of a check.
+            reason = attach_output(message("config-rejected-here"), result.text)
+            warning = message("config-not-taken", number=response.number, peer=peer, why=reason)
             self._context.emit(Kind.CONFIG_REFUSED, Severity.WARNING, warning)
 
     async def _has_own_edit(self, digest: str) -> bool:

@@ -22,6 +22,7 @@ from agent.core.ids import HierarchyId, Tag
 from agent.core.locations import InService, in_service
 from agent.core.model import Cluster, Resource
 from agent.core.node import Node
+from agent.core.output import join_output
 from agent.core.phrases import Phrase, message
 from agent.core.policy.definitions import is_missed_change
 from agent.core.policy.switchback import preferred_node
@@ -192,7 +193,7 @@ async def _run_new_checks(
         *(_run_checks(resource, kits[resource.tag], probes.get(resource.tag)) for resource in checkable)
     )
     return [
-        f"{resource.tag} is working, but {_VERDICTS[check.health]}: {check.why}"
+        f"{resource.tag} is working, but {_VERDICTS[check.health]}: {join_output(check.why, check.output)}"
         f"{_failed_check_advice(resource.tag, check)}"
         for resource, check in zip(checkable, checks, strict=True)
         if check.health is Health.FAILED
@@ -282,9 +283,9 @@ async def _run_quick_check(kit: Kit[Any], timeout_ms: int) -> Check:
     except TimeoutError:
         return Check.failed(f"the check timed out after {format_duration(timeout_ms)} (timeouts.quick_check)")
     except Unanswered as error:
-        return Check.unknown(error.reason)
+        return Check.unknown(error.reason, output=error.output)
     except KitError as error:
-        return Check.failed(error.reason)
+        return Check.failed(error.reason, output=error.output)
     except Exception as error:  # noqa: BLE001 (a third-party kit can raise any exception)
         reason = f"{type(error).__name__}: {error}"
         return Check.unknown(reason) if is_resource_exhaustion(error) else Check.failed(reason)

@@ -6,6 +6,7 @@ import time
 from dataclasses import dataclass
 
 from agent.core.effects import Kind
+from agent.core.output import find_output
 from agent.core.phrases import Text, message
 from agent.i18n import in_english
 from agent.system.condition_view import CONFIG_FILE as CONFIG_FILE  # noqa: PLC0414 (part of this interface)
@@ -20,6 +21,7 @@ class FileRejection:
     reason: str
     since_time: float
     digest: str = ""  # the digest of the rejected configuration, or "" if it could not be parsed
+    output: str = ""  # the part of the reason that may quote a check's output
 
 
 def report_rejection(
@@ -31,8 +33,9 @@ def report_rejection(
     set.
     """
     text = in_english(reason)
-    is_known = previous is not None and previous.reason == text
+    output = find_output(reason)
+    is_known = previous is not None and (previous.reason, previous.output) == (text, output)
     consequence = message("keys-stay") if file == KEY_FILE else message("config-stays")
     warning = message("about", what=consequence, why=reason)
     conditions.set(Kind.CONFIG_REFUSED, file, warning, announce=repeat or not is_known)
-    return previous if previous is not None and is_known else FileRejection(text, time.time())
+    return previous if previous is not None and is_known else FileRejection(text, time.time(), output=output)

@@ -34,6 +34,7 @@ from agent.core.effects import Kind, Severity
 from agent.core.events import Retiring
 from agent.core.ids import Tag
 from agent.core.node import Node
+from agent.core.output import attach_output, with_output
 from agent.core.phrases import Phrase, Text, message
 from agent.core.state import Activity
 from agent.fencing.secretfiles import all_exposed_secrets
@@ -50,7 +51,12 @@ from agent.reconfig.key_reload import KeyFile
 from agent.reconfig.rejected_file import CONFIG_FILE, FileRejection, report_rejection
 from agent.reconfig.rolling_restart import RollingRestart
 from agent.reconfig.startup import StartupConfig
-from agent.reconfig.validation import ChangeValidator, ConfigRejectedError, RestartRequiredError
+from agent.reconfig.validation import (
+    ChangeValidator,
+    ConfigRejectedError,
+    ResourcesRejectedError,
+    RestartRequiredError,
+)
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Result, Status, join_lines
 from agent.runtime.supervisor import FatalError
@@ -144,7 +150,9 @@ class Reloader:
         """
         is_first, self._started = not self._started, True
         if self.rejection is not None and is_first:
-            self._report_rejection(self.rejection.reason, self.rejection.digest)
+            self._report_rejection(
+                with_output(self.rejection.reason, self.rejection.output), self.rejection.digest
+            )
         await self.save_active()
         await self._report_exposed_secrets()
         await self._wait_until_settled(
@@ -462,7 +470,10 @@ class Reloader:
                 status, summary = Status.PENDING, message("restart-for-config")
         except ConfigRejectedError as error:
             self._needs_retry |= error.is_transient
-            self._report_rejection(error.message, digest, repeat=explicit)
+            reason = error.message
+            if isinstance(error, ResourcesRejectedError):
+                reason = attach_output(message("config-harms-resources"), str(error))
+            self._report_rejection(reason, digest, repeat=explicit)
             return Result.rejected(error.message)
         self._clear_rejection()
         for loss in () if explicit else describe_lost(before, config):  # No operator reads the result.

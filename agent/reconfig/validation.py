@@ -75,6 +75,10 @@ class ConfigRejectedError(Exception):
         return isinstance(self.__cause__, OSError)
 
 
+class ResourcesRejectedError(ConfigRejectedError):
+    """A change was rejected for its effect on resources. `message` may quote the output of their checks."""
+
+
 class RestartRequiredError(ConfigRejectedError):
     """The new configuration cannot be activated without restarting the agent."""
 
@@ -243,9 +247,10 @@ class ChangeValidator:
         ):
             # Omit the advice below, which cannot resolve these errors.
             problems = [replace(problem, text=redact(problem.text, config.secrets)) for problem in found]
-            raise ConfigRejectedError("\n".join(problem.text for problem in problems), problems)
-        if reasons := [*change_plan.refusals, *await self._find_disruptions(config, change_plan, new_kits)]:
-            raise ConfigRejectedError("\n".join(reasons))
+            raise ResourcesRejectedError("\n".join(problem.text for problem in problems), problems)
+        disruptions = await self._find_disruptions(config, change_plan, new_kits)
+        if reasons := [*change_plan.refusals, *disruptions]:
+            raise (ResourcesRejectedError if disruptions else ConfigRejectedError)("\n".join(reasons))
         return change_plan, new_kits
 
     def describe_effects(self, change_plan: Plan, config: Config) -> Text:

@@ -52,6 +52,7 @@ from agent.core.messages import Command
 from agent.core.node import Node
 from agent.core.phrases import Text, message
 from agent.core.policy.conditions import is_obsolete
+from agent.core.protocol_version import OUTPUT_VERSION
 from agent.executor.activity import ActivityLog
 from agent.executor.executor import KitExecutor
 from agent.executor.factory import KitFactory
@@ -90,10 +91,11 @@ from agent.runtime.store_check import StoreCheck
 from agent.runtime.supervisor import Job, Supervisor, critical, restartable
 from agent.runtime.timer_stamps import TimerStamps
 from agent.runtime.view import ClusterView
-from agent.storage.notice_log import NoticeLog
+from agent.storage.notice_log import EVENTS_FILE, NoticeLog
 from agent.storage.state import LoadedState, StateWriter, Store, StoreError
 from agent.system.clock import Clock, boottime_ms, watch_wall_clock
 from agent.system.conditions import Conditions
+from agent.system.log import mark_output
 from recovery_kits.contract import Kit
 
 ACTION_DRAIN_TIMEOUT_S = 4.0  # the time that a stopping agent waits for running kit actions to finish
@@ -133,7 +135,7 @@ class Agent:
         Raise StoreError if the state cannot be loaded, or KitCreationError if a recovery kit cannot be
         instantiated.
         """
-        store, notices = Store(state_dir / "state.db", version), NoticeLog(state_dir / "events.jsonl", me)
+        store, notices = Store(state_dir / "state.db", version), NoticeLog(state_dir / EVENTS_FILE, me)
         loaded = await store.load()
         await notices.load()
         journal = state_dir / "journal"
@@ -202,7 +204,7 @@ class Agent:
             path=state_dir / "events-of-others.jsonl",
         )
         self._notifier: Notifier | None = None  # set while the notifier task runs
-        self.notices.on_add, self.notices.redact = self._on_notice, self.redact
+        self._connect_notices()
         self.fault_injector, self.activity = FaultInjector(), ActivityLog(self.redact)
         self._agreements = InSyncSets(self.feed, boottime_ms)
         self._kits = self._make_kits(runtime_dir)
@@ -620,9 +622,19 @@ class Agent:
         """Replace the secrets of the active and the previous configuration in a kit's or program's text."""
         return redact(text, self._secrets)
 
+    def _connect_notices(self) -> None:
+        self.notices.on_add = self._on_notice
+        self.notices.redact = self.redact
+        self.notices.has_older_peer = self._has_older_peer
+
+    def _has_older_peer(self) -> bool:
+        """Return whether this run has heard a peer whose sentences may contain an application's output."""
+        peers = self.node.state.peers.values()
+        return any(peer.incarnation and peer.vocabulary < OUTPUT_VERSION for peer in peers)
+
     def log_line(self, tag: str, line: str) -> None:
         """Log a line of output from the kit or script of the resource `tag`."""
-        _log.info("%s: %s", tag, line)
+        _log.info("%s", mark_output(f"{tag}:", line))
         self.activity.add_line(Tag(tag), line)
 
     def _after_step(self, node_context: NodeContext, effects: list[Effect]) -> None:

@@ -190,14 +190,15 @@ class ExternalRequests:
         self._feed(OutsideProbed(self._clock_ms(), sum(results), len(results)))
 
     async def _fence(self, node: NodeId) -> None:
+        output = ""
         try:
             fenced, text = True, str(await self._levels.fence(node))
         except NotFencedError as error:
-            fenced, text = False, str(error)
+            fenced, text, output = False, str(error), error.output
         except Exception as error:  # noqa: BLE001 (the core needs a result before it can retry)
             _log.exception("Fencing %s failed unexpectedly.", node)
             fenced, text = False, f"could not fence {node}: {type(error).__name__}: {error}"
-        self._feed(FencingEnded(self._clock_ms(), node, fenced, text))
+        self._feed(FencingEnded(self._clock_ms(), node, fenced, text, output))
 
 
 async def is_reachable(address: HostPort) -> bool:

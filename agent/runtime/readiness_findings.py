@@ -35,7 +35,10 @@ def to_shortfall(about: str, finding: Finding, check: CheckId, redact: Callable[
     if code == check and code not in KIT_CODES:
         code = SETTINGS_DIFFER if effect.is_problem and not effect.prevents_return else ""
     phrase = map_values(finding.phrase, redact)
-    return Shortfall(about, redact(finding.problem), redact(finding.remedy), phrase, code, check.value)
+    output = redact(finding.output)
+    return Shortfall(
+        about, redact(finding.problem), redact(finding.remedy), phrase, code, check.value, output
+    )
 
 
 def sort_findings(

@@ -18,6 +18,7 @@ from agent.core.enums import ReadinessState
 from agent.core.events import ReadinessChecked
 from agent.core.ids import HierarchyId
 from agent.core.node import Node
+from agent.core.output import attach_output, separate_output
 from agent.core.phrases import Phrase, message
 from agent.core.policy.readiness import is_frozen
 from agent.runtime.known_shortfalls import KnownShortfalls
@@ -40,6 +41,7 @@ class Shortfall(msgspec.Struct, frozen=True, omit_defaults=True):
     phrase: Phrase | None = None  # the translatable form of `problem`; a kit's findings have none
     code: str = ""  # the finding's code
     check: str = ""  # the `CheckId`; a release before 0.6.0 sets none
+    output: str | None = None  # the output that explains a kit's `problem`; 0.7.0 stores none
 
 
 class ReadinessRecord(msgspec.Struct, frozen=True):
@@ -79,7 +81,11 @@ class ReadinessRecords:
         await self._file.load()
 
     def _merge_stored(self, stored: dict[HierarchyId, ReadinessRecord]) -> None:
-        self._records = stored | self._records
+        separated = {
+            name: msgspec.structs.replace(record, shortfalls=list(map(_separate, record.shortfalls)))
+            for name, record in stored.items()
+        }
+        self._records = separated | self._records
 
     async def save(self) -> None:
         """Write the results to disk if they have changed. A failure is logged, and retried later."""
@@ -149,11 +155,20 @@ class ReadinessRecords:
         return is_reworded and time.monotonic() >= self._quiet_until_s.get(name, 0.0)
 
 
+def _separate(found: Shortfall) -> Shortfall:
+    """Return a stored problem without output in its sentence, which only a kit's finding can have."""
+    if found.phrase is not None:
+        return found
+    problem, output = separate_output(found.problem, found.output)
+    return msgspec.structs.replace(found, problem=problem, output=output)
+
+
 def _shared_phrase(found: Shortfall) -> Phrase | None:
-    """Return the phrase of a problem, with the ID of its check if incidents depend on that."""
-    if found.check not in _IDENTIFIED_CHECKS:
+    """Return the phrase of a problem with its output, and the ID of its check if incidents depend on that."""
+    if found.check not in _IDENTIFIED_CHECKS and not found.output:
         return found.phrase
-    return Phrase({**(found.phrase or message("clauses", clauses=[found.problem])), "check": found.check})
+    phrase = attach_output(found.phrase or message("clauses", clauses=[found.problem]), found.output or "")
+    return Phrase({**phrase, "check": found.check}) if found.check in _IDENTIFIED_CHECKS else phrase
 
 
 def _notice(name: HierarchyId, shortfalls: Sequence[Shortfall], unproved: Sequence[str]) -> Notice:
@@ -165,6 +180,8 @@ def _notice(name: HierarchyId, shortfalls: Sequence[Shortfall], unproved: Sequen
         )
         return notify(boottime_ms(), Kind.STANDBY_READY, Severity.INFO, text, hierarchy=name).notice
     first, *others = shortfalls
-    text = message("about", what=first.about, why=first.phrase or first.problem)
+    text = attach_output(
+        message("about", what=first.about, why=first.phrase or first.problem), first.output or ""
+    )
     text = message("not-ready", first=text, more=len(others), hierarchy=name) if others else text
     return notify(boottime_ms(), Kind.STANDBY_NOT_READY, Severity.WARNING, text, hierarchy=name).notice

@@ -42,6 +42,7 @@ class LocalHierarchy:
     is_leaving: bool = False
     failure: str = ""  # the failed resource and the cause, or ""
     unrepaired: str = ""  # the same for a failure on which the hierarchy's maintenance prevents any action
+    output: str = ""  # the output that explains either of them
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -183,6 +184,7 @@ class ClusterView:
                 has_stopped_resource=any(resource.stopped for resource in machine.state.resources.values()),
                 is_leaving=machine.state.leaving is not None or machine.state.handover is not None,
                 failure=_describe_failure(machine.state),
+                output=_find_output(machine.state),
                 unrepaired=next(
                     (
                         f"{tag}: {resource.failed_why}"
@@ -285,3 +287,10 @@ def _describe_failure(hierarchy: HierarchyState) -> str:
         return f"{hierarchy.trouble.tag}: {hierarchy.trouble.why}"
     resources = () if hierarchy.hands_off else hierarchy.resources.items()
     return next((f"{tag}: {record.failed_why}" for tag, record in resources if record.left_failed), "")
+
+
+def _find_output(hierarchy: HierarchyState) -> str:
+    """Return the output that explains the failure of a hierarchy, or of its first failed resource."""
+    if hierarchy.trouble is not None:
+        return hierarchy.trouble.output
+    return next((record.output for record in hierarchy.resources.values() if record.failed_why), "")

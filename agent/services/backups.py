@@ -28,6 +28,7 @@ from agent.core.effects import Kind
 from agent.core.enums import Phase
 from agent.core.ids import HierarchyId, Tag
 from agent.core.model import Hierarchy
+from agent.core.output import attach_output
 from agent.core.phrases import Text, message
 from agent.decoding import decode_json
 from agent.runtime.context import ServiceContext
@@ -254,7 +255,9 @@ class BackupSchedule:
         if last and not last.test_passed:
             text = message("backup-test-failed", name=name, item=last.id)
         elif progress.test_error:
-            text = message("backup-test-error", name=name, why=progress.test_error)
+            # The test runs the application, whose output the command's error may quote.
+            reason = attach_output(message("backup-test-command-failed"), progress.test_error)
+            text = message("backup-test-error", name=name, why=reason)
         self._set(name, "test", text)
 
     def _set(self, name: HierarchyId, step: str, text: Text | None) -> None:

@@ -16,6 +16,7 @@ import msgspec
 
 from agent.comm.rpc import Method, PeerUnavailableError, json_of
 from agent.core.ids import NodeId, Tag
+from agent.core.output import join_output
 from agent.decoding import convert
 from agent.executor.activity import ActionResult, ActivityLog, OutputLine
 from agent.runtime.context import ServiceContext
@@ -94,8 +95,8 @@ class Inspector:
         if tag not in self._get_kits():
             return Activity(trouble=f"{tag} is not in the configuration of {self._context.me}")
         return Activity(
-            last_check=self._log.checks.get(tag),
-            last_action=self._log.actions.get(tag),
+            last_check=_reveal(self._log.checks.get(tag)),
+            last_action=_reveal(self._log.actions.get(tag)),
             output=self._log.output(tag) if query.with_output else [],
         )
 
@@ -109,3 +110,8 @@ def _sample(kit: Kit[Any]) -> KitSample | None:
         return convert(kit.details(), KitSample)
     except Exception:  # noqa: BLE001 (a defective kit must not hide the others; `kage mirror` reports its error)
         return None
+
+
+def _reveal(result: ActionResult | None) -> ActionResult | None:
+    """Return a result with its output in the reason, as the console shows it to an operator."""
+    return result and msgspec.structs.replace(result, why=join_output(result.why, result.output))

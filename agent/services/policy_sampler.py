@@ -17,6 +17,7 @@ from typing import NamedTuple
 from agent.core.effects import Kind
 from agent.core.ids import HierarchyId, Instant
 from agent.core.model import Hierarchy
+from agent.core.output import with_output
 from agent.core.phrases import Text, message
 from agent.executor.usage import UsageMeter
 from agent.pools.health import Policy
@@ -25,6 +26,7 @@ from agent.runtime.view import LocalHierarchy
 from agent.services.pools.hooks import RunProgram
 from recovery_kits.contract import CommandFailed
 from recovery_kits.sdk.output import read_output
+from recovery_kits.sdk.results import split_error
 
 SAMPLE_INTERVAL_S = 10.0
 COMMAND_TIMEOUT_S = 10
@@ -95,7 +97,7 @@ class PolicySampler:
         except TimeoutError:
             reason = message("policy-command-timeout", seconds=COMMAND_TIMEOUT_S)
         except (CommandFailed, OSError) as error:
-            reason = str(error)
+            reason = with_output(*split_error(error))
         else:
             if number := _NUMBER.fullmatch(output.removeprefix("\ufeff").strip()):
                 self._clear_failures(subject)

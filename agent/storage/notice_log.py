@@ -25,12 +25,15 @@ import msgspec
 from agent.core.effects import Kind, Notice, Severity
 from agent.core.enums import Action, Outcome, Reason
 from agent.core.ids import NodeId
+from agent.core.output import find_output
 from agent.core.phrases import map_values
 from agent.decoding import convert, decode_json
 from agent.i18n import texts
 from agent.system.atomic_file import replace_file
 from agent.system.blocking import DiskRunner
+from agent.system.log import mark_output
 
+EVENTS_FILE = "events.jsonl"  # The log of this node, relative to the state directory.
 MAX_NOTICES = 5_000  # The number of notices that are kept in memory.
 FLUSH_INTERVAL_S = 0.5
 RETRY_S = 10.0  # The delay before a failed write is retried.
@@ -59,6 +62,8 @@ class LoggedNotice(msgspec.Struct, frozen=True, omit_defaults=True):
     node: NodeId
     notice: Notice
     later_kind: str = ""  # The original kind if only a later version knows it; `notice.kind` is then OTHER.
+    # Whether its sentences are known to contain no output of an application (`agent.core.output`).
+    separates_output: bool = False
 
     @property
     def kind(self) -> str:
@@ -73,9 +78,10 @@ class _Line(msgspec.Struct):
     time: float
     node: NodeId
     notice: dict[str, Any]
+    separates_output: bool = False
 
 
-class _FileContents(NamedTuple):
+class FileContents(NamedTuple):
     """The result of reading the notice log file."""
 
     notices: Collection[LoggedNotice]  # The most recent notices, oldest first.
@@ -101,13 +107,15 @@ class NoticeLog:
         self._flush_lock = asyncio.Lock()
         self.on_add: Callable[[], None] = lambda: None
         self.redact: Callable[[str], str] = str  # Removes secrets from the text of a new notice.
+        # Any notice may repeat a peer's sentence, in which release 0.7.0 does not separate the output.
+        self.has_older_peer: Callable[[], bool] = lambda: False
 
     @property
     def last_id(self) -> int:
         """Return the ID just below the one that the next notice will get. It is 0 for a new, unloaded log."""
         return self._next_id - 1
 
-    def add(self, notice: Notice) -> None:
+    def add(self, notice: Notice, *, separates_output: bool = True) -> None:
         """Append a notice and write it to the service log.
 
         The notice is stored with its English text, so that agent versions that lack its message ID can show
@@ -115,15 +123,17 @@ class NoticeLog:
         """
         phrase = map_values(notice.phrase, self.redact)
         notice = replace(notice, phrase=phrase, text=texts().render_event(phrase, self.redact(notice.text)))
-        logged = LoggedNotice(self._next_id, time.time(), self._node, notice)
+        separates_output = separates_output and not self.has_older_peer()
+        logged = LoggedNotice(
+            self._next_id, time.time(), self._node, notice, separates_output=separates_output
+        )
         self._next_id += 1
         self._notices.append(logged)
         self._unwritten.append(logged)
         self._added.set()
         subject = " ".join(str(part) for part in (notice.hierarchy, notice.tag, notice.peer) if part)
-        _log.log(
-            _LEVELS[notice.severity], "%s%s: %s", notice.kind.value, subject and f" {subject}", notice.text
-        )
+        text = mark_output(notice.text, find_output(phrase))
+        _log.log(_LEVELS[notice.severity], "%s%s: %s", notice.kind.value, subject and f" {subject}", text)
         self.on_add()
 
     def add_replicated(self, logged: LoggedNotice) -> None:
@@ -148,7 +158,7 @@ class NoticeLog:
     async def load(self) -> None:
         """Load the notices of the agent's previous runs from the file, and choose the next ID."""
         try:
-            contents = await self._disk.run(self._read)
+            contents = await self._disk.run(lambda: read_notice_file(self._path))
         except OSError as error:
             _log.warning("Cannot read %s, so earlier events are not shown: %s", self._path, error.strerror)
             self._next_id = self.first_id = _unused_id()
@@ -194,18 +204,6 @@ class NoticeLog:
         self._file_error = ""
         self._lines_in_file = len(notices) + (0 if rewrite else self._lines_in_file)
 
-    def _read(self) -> _FileContents:
-        content = self._path.read_bytes() if self._path.exists() else b""
-        newest, lines, notices = 0, content.splitlines(), deque[LoggedNotice](maxlen=MAX_NOTICES)
-        for line in lines:
-            try:
-                decoded = decode_json(line, type=_Line)
-                newest = max(newest, decoded.id)
-                notices.append(_to_notice(decoded))
-            except (msgspec.MsgspecError, UnicodeDecodeError):
-                continue  # Skip a line that a crash truncated.
-        return _FileContents(notices, newest, len(lines), bool(content) and not content.endswith(b"\n"))
-
     def _write(self, notices: list[LoggedNotice], *, rewrite: bool) -> None:
         content = b"".join(encode_notice(logged) + b"\n" for logged in notices)
         if rewrite:
@@ -214,6 +212,20 @@ class NoticeLog:
         handle = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         with os.fdopen(handle, "wb") as file:
             file.write(content)
+
+
+def read_notice_file(path: Path) -> FileContents:
+    """Return the notices in a log file, which may be missing. Performs blocking disk I/O."""
+    content = path.read_bytes() if path.exists() else b""
+    newest, lines, notices = 0, content.splitlines(), deque[LoggedNotice](maxlen=MAX_NOTICES)
+    for line in lines:
+        try:
+            decoded = decode_json(line, type=_Line)
+            newest = max(newest, decoded.id)
+            notices.append(_to_notice(decoded))
+        except (msgspec.MsgspecError, UnicodeDecodeError):
+            continue  # Skip a line that a crash truncated.
+    return FileContents(notices, newest, len(lines), bool(content) and not content.endswith(b"\n"))
 
 
 def _unused_id() -> int:
@@ -239,7 +251,9 @@ def _to_notice(line: _Line) -> LoggedNotice:
         if isinstance(value, str) and all(value != member.value for member in enum_type):
             fields[name] = fallback and fallback.value
             later_kind = value if name == "kind" else later_kind
-    return LoggedNotice(line.id, line.time, line.node, convert(fields, Notice), later_kind)
+    return LoggedNotice(
+        line.id, line.time, line.node, convert(fields, Notice), later_kind, line.separates_output
+    )
 
 
 def decode_notice(line: bytes | msgspec.Raw) -> LoggedNotice:

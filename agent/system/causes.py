@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from agent.core.output import join_output, separate_output
+
 # The IDs that a node reports for its own resources, most decisive first. The verified facts precede the
 # application's own line, which precedes the answer of its check and the plain observation.
 DISK_FULL = "disk-full"
@@ -45,6 +47,30 @@ class Cause(msgspec.Struct, frozen=True, kw_only=True):
     is_provisional: bool = False
     is_failed_start: bool = False  # A start or a recovery has failed, rather than only a check.
     untried: UntriedSettings | None = None  # Set if the start has used such settings.
+    # What the agent has observed, in its own words. It replaces a log line outside the hosts. Release 0.7.0
+    # sends none, and any value of a cause from that release may contain output.
+    reason: str | None = None
+    output: str = ""  # The output of the script or check that explains the value `why` or `answer`.
+
+    def reveal(self) -> Cause:
+        """Return the cause for an operator, with the output in its values."""
+        values = {
+            name: join_output(str(value), self.output) if name in ("why", "answer") else value
+            for name, value in self.values.items()
+        }
+        return msgspec.structs.replace(self, values=values) if self.output else self
+
+    def conceal(self) -> Cause:
+        """Return the cause with all that a program has printed in `output`, and none of it elsewhere."""
+        if self.is_fact or (self.reason is not None and self.id != LOG_LINE):
+            return msgspec.structs.replace(self, evidence="", output=self.output or self.evidence)
+        quoted = next(
+            (str(self.values[name]) for name in ("line", "answer", "why") if name in self.values), ""
+        )
+        why = separate_output(quoted, None)[0] if self.reason is None else self.reason
+        return msgspec.structs.replace(
+            self, id=OBSERVED, values={"why": why}, evidence="", reason=why, output=quoted
+        )
 
     @property
     def is_fact(self) -> bool:

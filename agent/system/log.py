@@ -4,6 +4,8 @@ Invariants:
 - A blocked system journal does not delay heartbeats.
 - The queue of log records is bounded. Records that do not fit are dropped, and their number is logged as soon
   as writing resumes.
+- The output of an application, a script or a check ends its entry, and follows `OUTPUT_MARK`, so that a
+  support bundle can omit it.
 """
 
 from __future__ import annotations
@@ -22,6 +24,12 @@ from agent.system.text import log_entry
 
 MAX_QUEUED_RECORDS = 1_000
 FLUSH_TIMEOUT_S = 1.0  # How long the process waits at exit for queued records to be written.
+OUTPUT_MARK = " | "
+
+
+def mark_output(text: str, output: str) -> str:
+    """Return a log message that ends with the output of an application, a script or a check, if any."""
+    return f"{text}{OUTPUT_MARK}{output}" if output else text
 
 
 def configure() -> None:

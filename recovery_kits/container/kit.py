@@ -26,6 +26,7 @@ from agent.config.errors import BadParameter
 from agent.config.toml.typed import FOLDED
 from agent.core.enums import Action
 from agent.core.model import MAX_PROLONGED_STOP_MS, Thing
+from agent.core.output import join_output
 from agent.decoding import decode_json
 from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
@@ -45,7 +46,7 @@ from recovery_kits.contract import (
 from recovery_kits.linux.runtime_record import RuntimeRecord
 from recovery_kits.linux.shutdown import shutdown_deadline, wait_for_shutdown
 from recovery_kits.sdk.log_lines import find_decisive_line, lead_with
-from recovery_kits.sdk.results import LAST_LINES, last_lines
+from recovery_kits.sdk.results import LAST_LINES, split_error
 from recovery_kits.sdk.traces import LeavesTraces, Traces
 from recovery_kits.sdk.workload import ShowsWorkload, Workload
 
@@ -214,11 +215,12 @@ class ContainerKit(Kit[ContainerParameters], VerifiesTakeover, ShowsWorkload, Le
         try:
             await self.tools.run(parameters.engine, "exec", parameters.name, *parameters.check)
         except CommandFailed as error:
-            reason = f"{' '.join(parameters.check)} exited with {error.code}: {last_lines(error.output)}"
+            reason = f"{' '.join(parameters.check)} exited with {error.code}"
             # The container or Docker's daemon may have stopped in the meantime, so inspect the state again.
             if (state_check := await self._check_state()).why:
                 return state_check
-            return Check.unknown(reason) if error.code == ENGINE_ERROR_CODE else Check.failed(reason)
+            result = Check.unknown if error.code == ENGINE_ERROR_CODE else Check.failed
+            return result(reason, output=error.last_lines)
         except OSError as error:
             return Check.unknown(f"cannot run {parameters.engine}: {error}")
         return Check.ok()
@@ -394,9 +396,10 @@ class ContainerKit(Kit[ContainerParameters], VerifiesTakeover, ShowsWorkload, Le
             lines = await self._log_tail()
             for line in lines:  # The stop that follows deletes the container's log.
                 self.tools.log(line)
-            summary = "; ".join([reason, *lines[-LAST_LINES:]])
-            raise self.error(action, lead_with(find_decisive_line(lines), summary, summary))
-        return (await self.quick_check()).why
+            output = lead_with(find_decisive_line(lines), "; ".join(lines[-LAST_LINES:]))
+            raise self.error(action, reason, output=output)
+        check = await self.quick_check()
+        return join_output(check.why, check.output)
 
     async def _delete(self, action: str) -> None:
         delete = ("rm", "--force", self.parameters.name)
@@ -474,5 +477,6 @@ class ContainerKit(Kit[ContainerParameters], VerifiesTakeover, ShowsWorkload, Le
     async def _run_engine(self, action: str, *arguments: str) -> None:
         try:
             await self.tools.run(self.parameters.engine, *arguments, log=self.tools.log)
-        except (CommandFailed, OSError) as error:
-            raise self.error(action, str(error)) from error
+        except (CommandFailed, OSError) as error:  # The engine may repeat the container's environment.
+            reason, output = split_error(error)
+            raise self.error(action, reason, output=output) from error

@@ -26,6 +26,7 @@ from msgspec import Meta
 
 from agent.core.enums import Action
 from agent.core.model import Thing
+from agent.core.output import join_output
 from agent.system.text import shell_word
 from recovery_kits.contract import (
     Check,
@@ -44,6 +45,7 @@ from recovery_kits.databases.unit import ServerUnit
 from recovery_kits.linux.processes import Process
 from recovery_kits.linux.shutdown import ShutdownResult, follow_shutdown
 from recovery_kits.linux.users import as_user
+from recovery_kits.sdk.results import split_error
 from recovery_kits.sdk.traces import LeavesTraces, Traces
 from recovery_kits.sdk.units import RunsUnit
 from recovery_kits.sdk.workload import ShowsWorkload, Workload
@@ -51,6 +53,7 @@ from recovery_kits.systemd.unit import QUERY_ERRORS
 from recovery_kits.systemd.validation import unit_requirements
 
 START_GRACE_S = 1.0  # How long a starting server may have no process before it counts as exited.
+REJECTED = "the database server accepts connections but rejected the health check"
 RETRY_INTERVAL_S = 0.5  # The delay between attempts of the check query.
 PROGRESS_INTERVAL_S = 1.0  # The interval between measurements of a server's progress.
 QUERY_PAUSE_FACTOR, MAX_QUERY_PAUSE_S = 5, 5.0  # The pause after a query of systemd, relative and at most.
@@ -246,18 +249,19 @@ class DatabaseKit(
             installed = await asyncio.to_thread(self._find_installation)
             check = await self._wait_until_ready(installed) if await self.server.is_running() else None
             if check is not None and check.health is Health.FAILED:
-                self.tools.log(f"restarting {self.program}: {check.why}")
+                self.tools.log(f"restarting {self.program}: {join_output(check.why, check.output)}")
                 await self._stop()
             if check is None or check.health is Health.FAILED:
                 check = await self._launch(installed)
         except MissingPrerequisiteError as missing:
             raise self.error("restore", f"{missing.problem} (fix: {missing.remedy})") from missing
         except QUERY_ERRORS as error:
-            raise self.error("restore", str(error)) from error
+            reason, output = split_error(error)
+            raise self.error("restore", reason, output=output) from error
         if check.health is Health.FAILED:
-            raise self.error("restore", check.why)
+            raise self.error("restore", check.why, output=check.output)
         if check.health is Health.UNKNOWN:
-            raise WorksInPart(self.tools.tag, "restore", check.why)
+            raise WorksInPart(self.tools.tag, "restore", check.why, output=check.output)
 
     async def remove(self) -> None:
         """Shut the database server down cleanly, and stop it by force if the shutdown stalls or times out."""
@@ -306,17 +310,21 @@ class DatabaseKit(
 
     async def _check_server(self) -> Check:
         with suppress(*QUERY_ERRORS):  # The next check asks systemd again.
-            if self._unit and (reason := await self._unit.find_late_failure()):
-                return Check.failed(reason)
+            if self._unit and (failure := await self._unit.find_late_failure()):
+                return failure
         while await self.server.is_running():
             try:
                 check = await self._probe(await asyncio.to_thread(self._find_installation))
             except (MissingPrerequisiteError, CommandFailed, OSError) as error:
-                return Check.unknown(f"{self.program} is running, but the check query cannot be run: {error}")
+                reason, output = split_error(error)
+                reason = f"{self.program} is running, but the check query cannot be run: {reason}"
+                return Check.unknown(reason, output=output)
             if check is not None:
                 return check
-            if progress := await self._recovery_progress() or await self.interruption(time.monotonic()):
-                return Check.unknown(f"{self.program} is not ready yet: {progress}")
+            if progress := await self._recovery_progress():
+                return Check.unknown(f"{self.program} is not ready yet", output=progress)
+            if interruption := await self.interruption(time.monotonic()):
+                return Check.unknown(f"{self.program} is not ready yet: {interruption}")
             await asyncio.sleep(RETRY_INTERVAL_S)
         return Check.failed(f"{self.program} is not running")
 
@@ -377,11 +385,9 @@ class DatabaseKit(
         except MissingPrerequisiteError as missing:
             return [Finding(missing.problem, missing.remedy)]
         except (CommandFailed, OSError) as error:
-            return [
-                Finding(
-                    f"cannot load the {self.program} configuration: {error}", "correct the configuration file"
-                )
-            ]
+            reason, output = split_error(error)
+            problem = f"cannot load the {self.program} configuration: {reason}"
+            return [Finding(problem, "correct the configuration file", output=output)]
 
     async def _probe(self, installed: Installed) -> Check | None:
         """Run the check query, and verify once for each run of the server that it listens as configured.
@@ -515,7 +521,7 @@ class DatabaseKit(
         self._unit.note_start()
         return await self._wait_until_ready(installed)
 
-    async def _exit_reason(self) -> str:
+    async def _explain_exit(self) -> Check:
         if self._unit is None:
             return await self.server.explain_exit()
         return await self._unit.explain_exit(f"{self.program} is not running on {self.parameters.data}")
@@ -532,7 +538,7 @@ class DatabaseKit(
                 if (check := await self._probe(installed)) is not None:
                     return check
             elif time.monotonic() - last_seen_s > START_GRACE_S:
-                return Check.failed(await self._exit_reason())
+                return await self._explain_exit()
             if progress := await self._recovery_progress():
                 self.tools.progress(progress)
             await self.server.pause()
@@ -550,8 +556,3 @@ def server_user(data: Path, user: str | None) -> pwd.struct_passwd:
         raise MissingPrerequisiteError(
             f"this node has no user {description}", "create the user with the same UID as on the other nodes"
         ) from error
-
-
-def describe_rejection(query_error: str) -> str:
-    """Return the reason for an UNKNOWN check that the server has rejected with `query_error`."""
-    return f"the database server accepts connections but rejected the health check: {query_error}"

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from agent.system import file_labels, procfs
-from recovery_kits.contract import Run
+from recovery_kits.contract import Check, Run
 from recovery_kits.linux import processes
 from recovery_kits.linux.processes import Process, ProcessFilter
 from recovery_kits.linux.users import as_user
@@ -112,17 +112,20 @@ class DatabaseServer:
         await asyncio.to_thread(self._kill)
 
     async def log_tail(self, max_lines: int | None = None) -> str:
-        """Return the last lines that the server has logged since its start, or a pointer to the empty log."""
+        """Return the last lines that the server has logged since its start, or ""."""
         offsets = self.log_offsets or {self.log: 0}
         for log, offset in offsets.items():
             if tail := await asyncio.to_thread(summarize_log, log, offset, max_lines):
                 return tail
-        return f"the database server exited without output; see {next(iter(offsets))}"
+        return ""
 
-    async def explain_exit(self) -> str:
-        """Return the decisive line that the server has logged since its start, followed by its last lines."""
-        tail = await self.log_tail()
-        return lead_with(await asyncio.to_thread(self._find_decisive_line), tail, tail)
+    async def explain_exit(self) -> Check:
+        """Return the failure of a start, with the decisive line and the last lines of the server's log."""
+        log = next(iter(self.log_offsets), self.log)
+        if not (tail := await self.log_tail()):
+            return Check.failed(f"the database server exited without output; see {log}")
+        output = lead_with(await asyncio.to_thread(self._find_decisive_line), tail)
+        return Check.failed(f"the database server exited (see {log})", output=output)
 
     def _find_decisive_line(self) -> str:
         for log, offset in self.log_offsets.items():

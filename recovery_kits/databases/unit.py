@@ -10,9 +10,9 @@ import time
 from collections.abc import Collection
 from contextlib import suppress
 
-from recovery_kits.contract import CommandFailed, Finding
+from recovery_kits.contract import Check, CommandFailed, Finding
 from recovery_kits.systemd.guarded_unit import GuardedUnit
-from recovery_kits.systemd.unit import QUERY_ERRORS, UnitStatus, describe_output, explain_failure, query_unit
+from recovery_kits.systemd.unit import QUERY_ERRORS, UnitStatus, explain_failure, query_unit
 from recovery_kits.systemd.validation import load_findings
 
 STOP_REQUEST_TIMEOUT_S = 5.0  # If systemd hangs, the kit signals the server itself.
@@ -28,17 +28,17 @@ class ServerUnit(GuardedUnit):
 
     has_pending_start = False  # The resource has entered service before the unit's start job has ended.
 
-    async def find_late_failure(self) -> str:
-        """Return why a start job has failed after the server had begun to answer, or ""."""
+    async def find_late_failure(self) -> Check | None:
+        """Return the failure of a start job after the server had begun to answer, if there is one."""
         if not self.has_pending_start:
-            return ""
+            return None
         status = await self.status()
         if status.has_crashed:
             return await self.explain_exit("the start job has failed")
         if not status.has_job:
             self.has_pending_start = False
             self.note_start()
-        return ""
+        return None
 
     async def status(self) -> UnitStatus:
         """Return the unit's state."""
@@ -89,13 +89,8 @@ class ServerUnit(GuardedUnit):
         if status.active == "failed":
             await self._systemctl("reset-failed")
 
-    async def describe(self) -> str:
-        """Return the unit's state and its last output, for an error message."""
-        status = await self.status()
-        return f"{self.name} is {status}{await describe_output(self._tools.run, status)}"
-
-    async def explain_exit(self, problem: str) -> str:
-        """Return the decisive line of a failed start, if any, with `problem` and the unit's state."""
+    async def explain_exit(self, problem: str) -> Check:
+        """Return the failure `problem` with the unit's state, and the decisive line of the failed start."""
         status = await self.status()
         reason = f"{problem}, and {self.name} is {status}"
         return await explain_failure(self._tools.run, status, reason, is_start=True)

@@ -24,7 +24,6 @@ from recovery_kits.linux.obstacles import FindsObstacles, StopScope, unusable_st
 from recovery_kits.linux.script_checks import interpreter_findings, script_findings
 from recovery_kits.linux.shutdown import shutdown_deadline, wait_for_leftovers
 from recovery_kits.sdk.log_lines import find_decisive_line, lead_with
-from recovery_kits.sdk.results import last_lines
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -158,7 +157,7 @@ class GenericKit(Kit[GenericParameters], FindsObstacles):
         try:
             await self._run(Action.CHECK, script)
         except CommandFailed as error:
-            return Check.failed(await _describe_failure(error, script))
+            return Check.failed(error.summary, output=_quote_output(error))
         except OSError as error:
             if error.filename == str(script):  # The script or its interpreter is missing.
                 return Check.failed(await _describe_failure(error, script))
@@ -191,7 +190,9 @@ class GenericKit(Kit[GenericParameters], FindsObstacles):
     async def _run_or_raise(self, action: Action, script: Path) -> None:
         try:
             await self._run(action, script)
-        except (CommandFailed, OSError) as error:
+        except CommandFailed as error:
+            raise self.error(action.value, error.summary, output=_quote_output(error)) from error
+        except OSError as error:
             not_runnable = isinstance(error, FileNotFoundError | PermissionError)
             reason = await _describe_failure(error, script)
             raise self.error(action.value, reason, missing=not_runnable) from error
@@ -210,14 +211,17 @@ class GenericKit(Kit[GenericParameters], FindsObstacles):
         await run(str(script), *arguments, env=environment, log=self.tools.log)
 
 
-async def _describe_failure(error: Exception, script: Path) -> str:
-    """Describe why a script failed.
+def _quote_output(error: CommandFailed) -> str:
+    """Return the last lines of a failed script, preceded by its decisive line."""
+    return lead_with(find_decisive_line(error.output.split("\n")), error.last_lines)
+
+
+async def _describe_failure(error: OSError, script: Path) -> str:
+    """Describe why a script could not be run.
 
     The kernel reports a missing interpreter as a missing script, so inspect the `#!` line if the script
     exists.
     """
-    if isinstance(error, CommandFailed):
-        return lead_with(find_decisive_line(error.output.split("\n")), str(error), last_lines(error.output))
     if not isinstance(error, FileNotFoundError) or not await asyncio.to_thread(script.exists):
         return str(error)
     findings = await asyncio.to_thread(interpreter_findings, script)

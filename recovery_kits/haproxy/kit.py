@@ -51,6 +51,7 @@ from recovery_kits.haproxy.updates.updater import ProxyUpdater
 from recovery_kits.linux.connections import Address
 from recovery_kits.linux.exhaustion import is_resource_exhaustion
 from recovery_kits.sdk.drains import DrainsClients
+from recovery_kits.sdk.results import split_error
 
 POLL_INTERVAL_S = 1.0  # The interval between polls of the backends' states and of the operator's files.
 _BACKENDS_PER_INTERVAL, _MAX_INTERVALS = 1_000, 5  # More backends lengthen the interval, to limit CPU use.
@@ -153,7 +154,7 @@ class HaproxyKit(Kit[HaproxyParameters], ServesClients, DrainsClients):
         await self.forwarding.restore()
         if config_error is not None:
             reason = f"HAProxy is still using its previous configuration: {config_error.reason}"
-            raise WorksInPart(self.tools.tag, "restore", reason)
+            raise WorksInPart(self.tools.tag, "restore", reason, output=config_error.output)
 
     @property
     def drain_timeout_s(self) -> float:
@@ -383,6 +384,7 @@ class HaproxyKit(Kit[HaproxyParameters], ServesClients, DrainsClients):
                 "correct the setting in cluster.toml that HAProxy rejects; if the error names a missing "
                 "file, create it",
                 key=() if index is None else ("raw", index),
+                output=error.output,
             )
         return None
 
@@ -455,13 +457,14 @@ class HaproxyKit(Kit[HaproxyParameters], ServesClients, DrainsClients):
         try:
             yield
         except CommandFailed as error:
-            raise self.error(action, _describe_failure(error)) from error
+            reason, output = _describe_failure(error)
+            raise self.error(action, reason, output=output) from error
         except OSError as error:
             missing = error.filename == PROGRAM
             raise self.error(action, f"cannot run or control HAProxy: {error}", missing=missing) from error
 
 
-def _describe_failure(error: CommandFailed) -> str:
-    """Describe a failed HAProxy command by the first alert in its output, without HAProxy's log prefixes."""
+def _describe_failure(error: CommandFailed) -> tuple[str, str]:
+    """Return the reason for a failed HAProxy command, and its first alert without the log prefixes."""
     alert = _ALERT.search(error.output)
-    return f"HAProxy rejected its configuration: {alert[1]}" if alert else str(error)
+    return ("HAProxy rejected its configuration", alert[1]) if alert else split_error(error)

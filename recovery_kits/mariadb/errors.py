@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 
 from recovery_kits.contract import Check
-from recovery_kits.databases.kit import describe_rejection
+from recovery_kits.databases.kit import REJECTED
 from recovery_kits.databases.server import summarize_output
 
 _ERROR = re.compile(
@@ -44,15 +44,15 @@ def classify(program: str, user: str, output: str) -> Check | None:
     if code in _NOT_ACCEPTING:
         return None
     if error is None or any(code in codes for codes in _CLIENT_CODES):
-        return Check.unknown(f"{program} is running, but its client failed: {summarize_output(output)}")
+        return Check.unknown(f"{program} is running, but its client failed", output=summarize_output(output))
     if code in _ACCESS_DENIED:
-        remedy = f"Allow '{user}'@'localhost' to log in with socket authentication; see the kit's README."
-        return Check.unknown(f"{describe_rejection(error[0])}. {remedy}")
+        remedy = f"allow '{user}'@'localhost' to log in with socket authentication; see the kit's README"
+        return Check.unknown(f"{REJECTED} ({remedy})", output=error[0])
     if (
         not error["in_query"]
         or code in _NOT_CURED_BY_MOVE
         or (error["state"] or "").startswith(_STATES_NOT_CURED_BY_MOVE)
         or _EXHAUSTION.search(error[0])
     ):
-        return Check.unknown(describe_rejection(error[0]))
-    return Check.failed(f"{program} failed the health check: {error[0]}")
+        return Check.unknown(REJECTED, output=error[0])
+    return Check.failed(f"{program} failed the health check", output=error[0])

@@ -18,7 +18,6 @@ from pathlib import Path
 
 from agent.system import file_labels
 from recovery_kits.contract import CommandFailed, Run
-from recovery_kits.sdk.results import last_lines
 
 ROOT = Path("/usr/lib/ocf")
 # The OCF agents' state directory. Their package creates it at boot, but not during installation.
@@ -66,15 +65,15 @@ class OcfResult:
 
     action: str
     code: int  # The exit code, or the negated number of the signal that killed the OCF agent.
-    reason: str = ""  # The failure reason that the OCF agent printed, or else its last lines.
+    output: str = ""  # The failure reason that the OCF agent printed, or else its last lines.
 
     def __str__(self) -> str:
-        """Format the result, such as `no such file nginx.conf (monitor: exit code 7, not running)`."""
+        """Format the result, without the output, such as `monitor: exit code 7, not running`."""
         if self.code < 0:
             meaning = f"killed by signal {-self.code}"
         else:
             meaning = f"exit code {self.code}, {_MEANINGS.get(self.code, 'not defined by OCF')}"
-        return f"{self.reason} ({self.action}: {meaning})" if self.reason else f"{self.action}: {meaning}"
+        return f"{self.action}: {meaning}"
 
 
 def installed() -> list[OcfAgent]:
@@ -134,7 +133,7 @@ async def call(
     try:
         await run(str(agent.path), action, env=environment, log=on_output)
     except CommandFailed as failure:
-        return OcfResult(action, failure.code, _extract_reason(failure.output) or last_lines(failure.output))
+        return OcfResult(action, failure.code, _extract_reason(failure.output) or failure.last_lines)
     except asyncio.CancelledError as cancelled:
         for error in errors:
             cancelled.add_note(f"last error from the OCF agent: {error}")

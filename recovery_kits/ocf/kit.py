@@ -23,6 +23,7 @@ from recovery_kits.ocf import agents
 from recovery_kits.ocf.agents import DEGRADED, NOT_INSTALLED, NOT_RUNNING, SUCCESS, OcfResult
 from recovery_kits.ocf.metadata import Metadata, MetadataError, describe
 from recovery_kits.ocf.parameters import BUILT_IN_KITS, WORKS_WITHOUT_PROMOTION, OcfParameters
+from recovery_kits.sdk.results import split_error
 
 CGROUP_V2 = Path("/sys/fs/cgroup/cgroup.controllers")  # Exists if the host uses only cgroup v2.
 
@@ -99,8 +100,8 @@ class OcfKit(Kit[OcfParameters], FindsObstacles):
                 return Check.failed(str(error))
             return Check.unknown(f"cannot run the OCF agent: {error}")
         if result.code in DEGRADED:
-            raise WorksInPart(self.tools.tag, "quick-check", str(result))
-        return Check.ok() if result.code == SUCCESS else Check.failed(str(result))
+            raise WorksInPart(self.tools.tag, "quick-check", str(result), output=result.output)
+        return Check.ok() if result.code == SUCCESS else Check.failed(str(result), output=result.output)
 
     async def stop_obstacles(self, scope: StopScope) -> list[Finding]:  # noqa: ARG002 (part of the interface)
         """Report that the OCF agent could not be run to stop the service."""
@@ -127,7 +128,9 @@ class OcfKit(Kit[OcfParameters], FindsObstacles):
         try:
             metadata = await describe(self.tools.run, agent)
         except (MetadataError, OSError) as error:
-            return [Finding(str(error), f"run `{agent.path} meta-data` to see the error", certain=False)]
+            remedy = f"run `{agent.path} meta-data` to see the error"
+            output = split_error(error.__cause__)[1] if error.__cause__ else ""
+            return [Finding(str(error), remedy, certain=False, output=output)]
         findings = [
             *self._compatibility_findings(metadata),
             *self._timeout_findings(metadata),
@@ -143,22 +146,23 @@ class OcfKit(Kit[OcfParameters], FindsObstacles):
     async def _start(self, action: str, timeout_ms: int) -> None:
         started = await self._call_or_raise(action, "start", timeout_ms)
         if started.code != SUCCESS:
-            raise self.error(action, str(started))
+            raise self.error(action, str(started), output=started.output)
         monitored = await self._call_or_raise(action, "monitor", self.tools.limits.check_ms, recurring=True)
         if monitored.code in DEGRADED:
-            raise WorksInPart(self.tools.tag, action, str(monitored))
+            raise WorksInPart(self.tools.tag, action, str(monitored), output=monitored.output)
         if monitored.code != SUCCESS:
             raise self.error(
                 action,
                 "the OCF agent's start action succeeded, but its monitor action reports "
                 f"that the service is not healthy: {monitored}",
+                output=monitored.output,
             )
 
     async def _stop(self, action: str, timeout_ms: int) -> None:
         deadline = shutdown_deadline(self.tools) if action == "remove" else 0.0
         stopped = await self._call_or_raise(action, "stop", timeout_ms)
         if stopped.code not in {SUCCESS, NOT_INSTALLED}:
-            raise self.error(action, str(stopped))
+            raise self.error(action, str(stopped), output=stopped.output)
         await self._require_stopped(action)
         await self._kill_leftovers(action, deadline)
 
@@ -185,7 +189,9 @@ class OcfKit(Kit[OcfParameters], FindsObstacles):
     async def _require_stopped(self, action: str) -> None:
         result = await self._call_or_raise(action, "monitor", self.tools.limits.check_ms)
         if result.code not in {NOT_RUNNING, NOT_INSTALLED}:
-            raise self.error(action, f"cannot confirm that the service has stopped: {result}")
+            raise self.error(
+                action, f"cannot confirm that the service has stopped: {result}", output=result.output
+            )
 
     async def _call_or_raise(
         self, action: str, verb: str, timeout_ms: int, *, recurring: bool = False
@@ -274,6 +280,7 @@ class OcfKit(Kit[OcfParameters], FindsObstacles):
                 str(result),
                 "the OCF agent's validate-all action failed; test whether the service works anyway",
                 note=True,
+                output=result.output,
             )
         ]
 

@@ -12,6 +12,7 @@ from agent.core.model import Limits
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.ocf.agents import ROOT, OcfAgent
 from recovery_kits.sdk.output import read_output
+from recovery_kits.sdk.results import split_error
 
 _UNITS_MS = {"": 1_000, "s": 1_000, "sec": 1_000, "ms": 1, "m": 60_000, "min": 60_000, "h": 3_600_000}
 # Keyed by path, size and modification time. Some OCF agents take seconds to print their metadata.
@@ -77,7 +78,8 @@ async def describe(run: Run, agent: OcfAgent) -> Metadata:
             )
             _cache[key] = parse(output)
         except (CommandFailed, Xml.ParseError, ValueError) as error:
-            raise MetadataError(f"cannot read the metadata of the OCF agent {agent}: {error}") from error
+            reason, _ = split_error(error)
+            raise MetadataError(f"cannot read the metadata of the OCF agent {agent}: {reason}") from error
     return _cache[key]
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 
 from recovery_kits.contract import Check
-from recovery_kits.databases.kit import describe_rejection
+from recovery_kits.databases.kit import REJECTED
 from recovery_kits.postgresql import login
 
 # The server is starting, stopping or restarting after a crash, or it has terminated the check's session.
@@ -37,7 +37,7 @@ def classify(sqlstate: str, message: str) -> Check | None:
     if sqlstate in _NOT_ACCEPTING:
         return None
     if sqlstate == login.UNREACHABLE:
-        return Check.failed(f"PostgreSQL is running, but cannot be reached on its socket: {message}")
+        return Check.failed("PostgreSQL is running, but cannot be reached on its socket", output=message)
     if not sqlstate or sqlstate.startswith(_NOT_CURED_BY_MOVE):
-        return Check.unknown(describe_rejection(message))
-    return Check.failed(f"PostgreSQL failed the health check: {message}")
+        return Check.unknown(REJECTED, output=message)
+    return Check.failed("PostgreSQL failed the health check", output=message)

@@ -207,7 +207,7 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation], VerifiesTakeover):
                 )
             elif not (sqlstate := errors.query_sqlstate(error.output)):
                 return Check.unknown(
-                    f"PostgreSQL is running, but psql exited with code {error.code}: {message}"
+                    f"PostgreSQL is running, but psql exited with code {error.code}", output=message
                 )
             return errors.classify(sqlstate, message)
 

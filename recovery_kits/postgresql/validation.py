@@ -11,6 +11,7 @@ from recovery_kits.contract import CommandFailed, Finding, Run
 from recovery_kits.linux.users import as_user
 from recovery_kits.postgresql.installation import PostgresqlInstallation, debian_config
 from recovery_kits.sdk.output import read_output
+from recovery_kits.sdk.results import split_error
 
 _CORRUPTION = "corrupt the data"
 DURABILITY_SETTINGS = {  # The settings that must be on, each with what a power failure can do if it is off.
@@ -38,10 +39,9 @@ async def findings(
             for name in (*DURABILITY_SETTINGS, "archive_command")
         }
     except (CommandFailed, OSError) as error:
-        return [
-            *results,
-            Finding(f"PostgreSQL cannot load {installed.config}: {error}", "correct the configuration file"),
-        ]
+        reason, output = split_error(error)
+        problem = f"PostgreSQL cannot load {installed.config}: {reason}"
+        return [*results, Finding(problem, "correct the configuration file", output=output)]
     for name, consequence in DURABILITY_SETTINGS.items():
         if settings[name] == "off":
             problem = f"{name} is off, so a power failure may {consequence}"

@@ -125,10 +125,10 @@ def find_grave_line(lines: Sequence[str]) -> str:
     return ""
 
 
-def lead_with(line: str, reason: str, quoted: str) -> str:
-    """Put a decisive line in front of `reason`, unless the output that it has `quoted` shows it early."""
-    is_shown = " ".join(line.split()) in " ".join(quoted.split())[: max(SHOWN_CHARS, len(line))]
-    return reason if is_shown else f"{line} ({reason})"
+def lead_with(line: str, tail: str) -> str:
+    """Put a decisive line in front of the last lines of an output, unless those show it early."""
+    is_shown = " ".join(line.split()) in " ".join(tail.split())[: max(SHOWN_CHARS, len(line))]
+    return tail if is_shown else f"{line} ({tail})"
 
 
 def make_plain(line: str) -> str:

@@ -36,13 +36,23 @@ class KitError(Exception):
     Set `missing` if the script, unit or other object to start or stop does not exist on this node, so that
     the action changed nothing. Set `everywhere` if the action would fail on every node, for example because a
     route table has been deleted. The agent then raises an alarm and does not fail over.
+
+    `output` is described at `Check.output`.
     """
 
     def __init__(
-        self, tag: str, action: str, reason: str, *, missing: bool = False, everywhere: bool = False
+        self,
+        tag: str,
+        action: str,
+        reason: str,
+        *,
+        missing: bool = False,
+        everywhere: bool = False,
+        output: str = "",
     ) -> None:
         super().__init__(f"{tag}: {action}: {reason}")
         self.tag, self.action, self.reason = tag, action, reason
+        self.output = output
         self.missing, self.everywhere = missing, everywhere
 
 
@@ -74,14 +84,22 @@ class CommandFailed(Exception):  # noqa: N818
     """Raised when a command exits with a non-zero status.
 
     `code` is the exit status, which is negative for a signal. `output` is the end of the command's stdout and
-    stderr, and the string form shows its last lines.
+    stderr, and the string form shows its last lines. For an application, a script or a check, report
+    `summary` as the reason instead, and pass `last_lines` on as its output.
     """
 
     def __init__(self, argv: Sequence[str], code: int, output: str) -> None:
         as_another_user = argv[0] == "setpriv" and "--" in argv[:-1]
         program = argv[argv.index("--") + 1] if as_another_user else argv[0]
-        super().__init__(f"{program} exited with code {code}: {last_lines(output) or '(no output)'}")
+        self.summary = f"{program} exited with code {code}"
+        self.last_lines = last_lines(output)
+        super().__init__(f"{self.summary}: {self.last_lines or '(no output)'}")
         self.argv, self.code, self.output = tuple(argv), code, output
+
+
+def split_error(error: BaseException) -> tuple[str, str]:
+    """Return the reason and the output of an error that may come from an application, a script or a check."""
+    return (error.summary, error.last_lines) if isinstance(error, CommandFailed) else (str(error), "")
 
 
 @dataclass(frozen=True)
@@ -95,6 +113,9 @@ class Check:
     # Requests a call of `Kit.reassert`. The observed state may be a stale read, or
     # another client may have overwritten the change.
     say_again: bool = False
+    # What the application, a script or a check has printed. Operators see it after `why`, but it does not
+    # leave the hosts. See `Kit.separates_output`.
+    output: str = field(default="", compare=False)
 
     @classmethod
     def ok(cls) -> Check:
@@ -102,13 +123,13 @@ class Check:
         return cls(Health.OK)
 
     @classmethod
-    def failed(cls, why: str, *, everywhere: bool = False) -> Check:
+    def failed(cls, why: str, *, everywhere: bool = False, output: str = "") -> Check:
         """Return the result for a resource that has definitely failed or is not in service on this node.
 
         The agent tries local recovery and then a failover. Set `everywhere` if the failure affects every
         node, in which case the agent only raises an alarm.
         """
-        return cls(Health.FAILED, why, everywhere)
+        return cls(Health.FAILED, why, everywhere, output=output)
 
     @classmethod
     def drifted(cls, why: str) -> Check:
@@ -120,12 +141,12 @@ class Check:
         return cls(Health.FAILED, why, say_again=True)
 
     @classmethod
-    def unknown(cls, why: str) -> Check:
+    def unknown(cls, why: str, *, output: str = "") -> Check:
         """Return the result for a resource whose health cannot be determined.
 
         The agent raises an alarm and does not fail over.
         """
-        return cls(Health.UNKNOWN, why)
+        return cls(Health.UNKNOWN, why, output=output)
 
     @classmethod
     def not_shown(cls, why: str) -> Check:
@@ -164,3 +185,4 @@ class Finding:
     unreachable: str = ""
     # Identifies the kind of problem for programs, such as `kage protect`, which fixes some kinds itself.
     code: str = field(default="", compare=False)
+    output: str = field(default="", compare=False)  # It explains `problem`. See `Check.output`.

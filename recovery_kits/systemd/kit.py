@@ -289,7 +289,7 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload, LeavesTraces):
         reason = f"systemctl {after} succeeded, but {verdict.why}" if after else verdict.why
         if unit.active != "inactive":
             source = members[0] if members and not unit.stopped else unit
-            reason = await explain_failure(self.tools.run, source, reason, is_start=bool(after))
+            return await explain_failure(self.tools.run, source, reason, is_start=bool(after))
         return Check.failed(reason)
 
     def _evaluate(self, unit: UnitStatus) -> Check | Degraded:
@@ -344,14 +344,14 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload, LeavesTraces):
             unit = self._observed[0] = await self._status_or_raise(action)
             if unit.load == "masked":  # Nothing has run, so the journal has no more to say.
                 raise self.error(action, f"{unit.name} is masked") from error
-            reason = await explain_failure(
+            failure = await explain_failure(
                 self.tools.run, unit, error.reason.removesuffix("."), is_start=True
             )
-            raise self.error(action, reason) from error
+            raise self.error(action, failure.why, output=failure.output) from error
         if self._guarded:
             self._guarded.note_start()
         if (check := await self._check_or_raise(action, verb)).health is Health.FAILED:
-            raise self.error(action, check.why)
+            raise self.error(action, check.why, output=check.output)
 
     async def _stop(self, action: str, running: list[UnitStatus]) -> list[UnitStatus]:
         """Stop the unit, verify that the `running` units have stopped, and return their new states."""

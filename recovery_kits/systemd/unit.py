@@ -14,7 +14,7 @@ from pathlib import Path
 
 from agent.system.text import shell_word
 from agent.system.unit_properties import parse_commands, parse_unit, show_arguments, split_list
-from recovery_kits.contract import CommandFailed, Run
+from recovery_kits.contract import Check, CommandFailed, Run
 from recovery_kits.linux.cgroups import pids_in
 from recovery_kits.sdk.log_lines import MAX_LINES, find_decisive_line
 from recovery_kits.sdk.output import read_output
@@ -166,20 +166,15 @@ def describe_traces(name: str, observed: Sequence[UnitStatus]) -> Traces:
     )
 
 
-async def explain_failure(run: Run, unit: UnitStatus, reason: str, *, is_start: bool) -> str:
-    """Return the decisive line of the unit's latest run and then `reason`, whose end may be cut.
+async def explain_failure(run: Run, unit: UnitStatus, reason: str, *, is_start: bool) -> Check:
+    """Return the failure `reason` with the decisive line of the unit's latest run, or else its last lines.
 
-    Without such a line, the last lines of the run follow `reason`. A run that has received SIGKILL has none.
+    A run that has received SIGKILL has no decisive line.
     """
-    output = await _read_journal(run, unit, *(() if is_start else (f"--since=-{CRASH_PERIOD_S}s",)))
-    if not unit.has_received_sigkill and (line := find_decisive_line(output.split("\n"), is_start=is_start)):
-        return f"{line} ({reason}){_format_output(unit, '')}"
-    return reason + _format_output(unit, output)
-
-
-async def describe_output(run: Run, unit: UnitStatus) -> str:
-    """Return a suffix for an error message, with the last lines of the unit's latest run if it logged any."""
-    return _format_output(unit, await _read_journal(run, unit))
+    journal = await _read_journal(run, unit, *(() if is_start else (f"--since=-{CRASH_PERIOD_S}s",)))
+    line = "" if unit.has_received_sigkill else find_decisive_line(journal.split("\n"), is_start=is_start)
+    reason = f"{reason} (see `journalctl -u {shell_word(unit.name)}`)"
+    return Check.failed(reason, output=line or last_lines(journal))
 
 
 async def _read_journal(run: Run, unit: UnitStatus, *filters: str) -> str:
@@ -192,11 +187,6 @@ async def _read_journal(run: Run, unit: UnitStatus, *filters: str) -> str:
                     run, "journalctl", *options, f"_SYSTEMD_INVOCATION_ID={unit.invocation}"
                 )
     return ""
-
-
-def _format_output(unit: UnitStatus, lines: str) -> str:
-    output = f": {last_lines(lines)}" if lines.strip() else ""
-    return f"{output}; for details, run `journalctl -u {shell_word(unit.name)}`"
 
 
 def _find_reload(values: Mapping[str, str]) -> float:

@@ -148,7 +148,7 @@ class FakeAgent:
     def log(self, _severity: object, _text: object) -> None:
         """Discard an event."""
 
-    def status(self) -> StatusReport:
+    def status(self, *, with_output: bool = False) -> StatusReport:
         if self.status_error:
             raise self.status_error
         return self.statuses.pop(0) if len(self.statuses) > 1 else self.statuses[0]
@@ -165,7 +165,7 @@ class FakeAgent:
     def changes(self) -> object:
         return id(self.statuses[0])
 
-    async def events(self, limit: int, after: int) -> list[EventView]:
+    async def events(self, limit: int, after: int, *, with_output: bool = False) -> list[EventView]:
         await self._start_call()
         self.calls.append(("events", limit, after))
         later = [event for event in self.stored_events if event.id > after]
@@ -175,12 +175,14 @@ class FakeAgent:
         await self._start_call()
         return self.topology_report
 
-    async def timelines(self, limit: int) -> list[TimelineReport]:
+    async def timelines(self, limit: int, *, with_output: bool = False) -> list[TimelineReport]:
         await self._start_call()
         self.calls.append(("timelines", limit, 0))
         return self.stored_timelines[:limit]
 
-    async def history(self, after: Mapping[str, int], *, here: bool) -> ClusterHistory:
+    async def history(
+        self, after: Mapping[str, int], *, here: bool, with_output: bool = False
+    ) -> ClusterHistory:
         await self._start_call()
         self.calls.append(("history", len(after), int(here)))
         by_node = defaultdict[str, list[EventView]](list)
@@ -189,16 +191,18 @@ class FakeAgent:
                 by_node[event.node].append(event)
         return ClusterHistory(by_node, [SourceView(node="db-01"), *([] if here else self.peer_sources)])
 
-    async def all_timelines(self, *, here: bool, history: object = None) -> TimelinesReport:
+    async def all_timelines(
+        self, *, here: bool, history: object = None, with_output: bool = False
+    ) -> TimelinesReport:
         await self._start_call()
         nodes = [SourceView(node="db-01"), *([] if here else self.peer_sources)]
         return TimelinesReport(timelines=self.stored_timelines, nodes=nodes)
 
-    async def ready(self) -> list[ReadyView]:
+    async def ready(self, *, with_output: bool = False) -> list[ReadyView]:
         await self._start_call()
         return self.ready_views
 
-    async def ready_with_notes(self, _name: str | None) -> list[ReadyView]:
+    async def ready_with_notes(self, _name: str | None, *, with_output: bool = False) -> list[ReadyView]:
         return await self.ready()
 
     def config(self) -> ConfigReport:

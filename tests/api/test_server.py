@@ -318,7 +318,7 @@ def test_server_does_not_replace_signal_handlers(socket_path: Path) -> None:
     during: list[object] = []
 
     class RecordingAgent(FakeAgent):
-        def status(self) -> StatusReport:
+        def status(self, **_options) -> StatusReport:
             during.append(signal.getsignal(signal.SIGTERM))
             return super().status()
 

@@ -25,13 +25,13 @@ from agent.api.routes.inspection import ResourceDetails
 from agent.api.transport import tokens
 from agent.console import ports as places
 from agent.console import server
-from agent.console.guest_view import FREE_TEXT, HIDDEN, NAMED_STRINGS, filter_report
 from agent.console.upstream import Upstream
 from agent.core.effects import Kind
 from agent.core.phrases import Phrase, message
 from agent.pools.reports import PoolShown
 from agent.system.causes import Cause
 from agent.system.condition_view import ConditionView
+from agent.system.guest_view import FREE_TEXT, HIDDEN, NAMED_STRINGS, filter_report
 from tests.api.analysis.test_health import BALANCED, backends
 from tests.api.fake_agent import server_thread
 from tests.console.conftest import Node, wait_until_port_listens

@@ -80,7 +80,7 @@ async def test_timeout_detail_includes_last_command_output(tmp_path: Path) -> No
         each.start(timeout_ms=100)
         _, detail = await each.wait_result()
         assert detail == (
-            "did not finish within 0.1 s and was cancelled; "
+            "did not finish within 0.1 s and was cancelled: "
             "last output of sh: starting; no such file: it.conf"
         )
 
@@ -133,7 +133,7 @@ async def test_progress_cannot_extend_timeout_beyond_maximum(most_ms: int) -> No
             Action.RECOVER,
             raising(out_of_memory_error()),
             Outcome.UNKNOWN,
-            f"{EXHAUSTED_PREFIX}t: recover: no process",
+            f"{EXHAUSTED_PREFIX}no process",
         ),
         # An unknown outcome of a remove would trigger no escalation.
         (Action.REMOVE, raising(out_of_memory_error()), Outcome.FAILED, "no process"),

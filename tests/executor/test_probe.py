@@ -13,6 +13,7 @@ import pytest
 
 from agent.config.schema.health_check import HealthCheckTable
 from agent.core.enums import Health
+from agent.core.output import join_output
 from agent.executor.health_checks import Verdict
 from agent.executor.http_response import (
     MAX_BODY_BYTES,
@@ -72,7 +73,7 @@ async def test_network_check_result(
         server.reply = reply
         check = await probe(port=server.port, **settings)
     assert check.health is health
-    assert reason in check.why
+    assert reason in join_output(check.why, check.output)
 
 
 @pytest.mark.parametrize("kind", ["http", "tcp"])
@@ -129,7 +130,7 @@ async def test_command_check_result(
 ) -> None:
     check = await probe(Runner(tmp_path), **settings)
     assert check.health is health
-    assert reason in check.why
+    assert reason in join_output(check.why, check.output)
 
 
 @pytest.mark.parametrize(

@@ -25,4 +25,4 @@ def test_only_a_lasting_failure_is_logged_but_each_is_unknown(caplog: pytest.Log
                 )
 
     asyncio.run(poll())
-    assert caplog.messages == ["lb: cannot determine which network targets are reachable: OSError: broken"]
+    assert caplog.messages == ["lb: cannot determine which network targets are reachable: OSError | broken"]

@@ -171,9 +171,9 @@ def test_timestamp_and_pid_are_removed(prefix: str) -> None:
 
 
 def test_reason_begins_with_decisive_line_unless_it_shows_that_early() -> None:
-    assert lead_with("no table", "exit 1: no table; bye", "no table; bye") == "exit 1: no table; bye"
-    assert lead_with("no table", "exit 1: bye", "bye") == "no table (exit 1: bye)"
-    assert lead_with("", "exit 1: bye", "bye") == "exit 1: bye"
+    assert lead_with("no table", "no table; bye") == "no table; bye"
+    assert lead_with("no table", "bye") == "no table (bye)"
+    assert lead_with("", "bye") == "bye"
 
 
 def test_shuffled_and_truncated_output_yields_one_line() -> None:

@@ -31,4 +31,6 @@ def notice(
 
 
 def make_message(text: str = "it broke", number: int = 7) -> NoticeMessage:
-    return build_message(LoggedNotice(number, 1_795_000_000.25, ME, notice(text)), "shop")
+    return build_message(
+        LoggedNotice(number, 1_795_000_000.25, ME, notice(text), separates_output=True), "shop"
+    )

@@ -37,7 +37,9 @@ def incident(
 
 
 def stored_message(sent: Notice, language: str = "en") -> NoticeMessage:
-    return build_message(decode_notice(encode_notice(LoggedNotice(1, 1.0, ME, sent))), "prod", language)
+    return build_message(
+        decode_notice(encode_notice(LoggedNotice(1, 1.0, ME, sent, separates_output=True))), "prod", language
+    )
 
 
 @pytest.mark.parametrize(

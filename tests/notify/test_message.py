@@ -22,7 +22,9 @@ NO_ACTION, NOTICE_TEXTS = (
 
 
 def next_step(kind: Kind, severity: Severity) -> str:
-    return build_message(LoggedNotice(1, 0.0, ME, notice(kind=kind, severity=severity)), "shop").left
+    return build_message(
+        LoggedNotice(1, 0.0, ME, notice(kind=kind, severity=severity), separates_output=True), "shop"
+    ).left
 
 
 def test_every_notice_kind_has_texts_in_complete_sentences() -> None:
@@ -83,5 +85,5 @@ def test_notice_text_is_sanitized_to_one_bounded_line(text: str) -> None:
 
 def test_long_subject_is_truncated() -> None:
     long = notice(hierarchy="h" * 63, tag="t" * 63)
-    told = build_message(LoggedNotice(1, 0.0, ME, long), "c" * 63)
+    told = build_message(LoggedNotice(1, 0.0, ME, long, separates_output=True), "c" * 63)
     assert len(told.subject) == 99

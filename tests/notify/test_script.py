@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from agent.config.schema.notify import ScriptParameters
+from agent.core.output import join_output
 from agent.notify.contract import NotSentError
 from agent.notify.script import ScriptDestination
 from tests.notify.messages import make_message
@@ -26,7 +27,7 @@ def script(home: Path, text: str, *arguments: str, limit_ms: int = 30_000) -> Sc
 async def send_error(destination: ScriptDestination) -> str:
     with pytest.raises(NotSentError) as caught:
         await destination.send(make_message())
-    return str(caught.value)
+    return join_output(str(caught.value), caught.value.output)
 
 
 @on_loop
@@ -42,7 +43,7 @@ async def test_script_receives_notice_on_stdin_and_literal_arguments(tmp_path: P
 async def test_script_failure_reports_exit_status_and_output(tmp_path: Path) -> None:
     why = await send_error(script(tmp_path, r"printf 'no \033[31mpager' >&2; exit 3"))
     assert why == f"{tmp_path}/tell exited with code 3: no  [31mpager"
-    assert "(no output)" in await send_error(script(tmp_path, "exit 1"))
+    assert (await send_error(script(tmp_path, "exit 1"))).endswith("exited with code 1")
 
 
 @on_loop

@@ -54,8 +54,8 @@ ADDED_FIELDS = {
     | {"unit_names", "devices", "runs", "sizes", "running_units", "coverage"},
     "pool-agree": {"maintenance", "waited_ms"},
     "pool-order": {"why", "vacate"},
-    "pool-report": {"vacates", "maintenance", "conditions", "command_values"},
-    "pool-show": {"drain", "in_maintenance", "maintenance"},
+    "pool-report": {"vacates", "maintenance", "conditions", "command_values", "output"},
+    "pool-show": {"drain", "in_maintenance", "maintenance", "output"},
     "takeover-needs": {"path", "phrase"},
 }
 ZLIB_HEADER = b"x"  # No JSON document begins with it.

@@ -116,7 +116,7 @@ async def test_standby_without_response_is_not_ready_and_warns(
 async def test_plan_warns_of_unready_target(
     tmp_path: Path, text: str, findings: Findings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Facade, "status", lambda _self: with_standby())
+    monkeypatch.setattr(Facade, "status", lambda _self, **_: with_standby())
     async with running_pair(tmp_path, text) as (a, _):
         await until_b_stands_by(a)
         facade, move = (

@@ -10,7 +10,6 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
-from agent.console.guest_view import filter_report
 from agent.core.effects import Answer
 from agent.core.enums import PeerStanding
 from agent.core.messages import (
@@ -27,6 +26,7 @@ from agent.core.messages import (
 from agent.core.protocol_version import OPERATION_VERSION
 from agent.runtime.operations.gate import OperationGate
 from agent.runtime.operations.records import OperationRecords
+from agent.system.guest_view import filter_report
 from agent.system.operation_lock import Holder, hold_lock
 from agent.system.operation_record import REQUESTER, OperationRecord, Reformat, move_journal_path
 from tests.support.virtual_cluster import cluster_toml, simulate

@@ -12,6 +12,7 @@ from agent.core.effects import StartAction
 from agent.core.enums import Action, Outcome
 from agent.core.events import ActionFinished
 from agent.core.ids import ActionId, HierarchyId, Instant, Tag
+from agent.core.output import join_output
 from agent.executor.actions import ActionRunner
 from recovery_kits.contract import Check, Kit, Tools
 
@@ -27,6 +28,7 @@ class NoParameters:
 class FakeKit(Kit[NoParameters]):
     """A kit that runs the test's `behave` function for every action, and records the names of the actions."""
 
+    separates_output = True
     kind, summary, Parameters = "fake", "for tests", NoParameters
 
     def __init__(self, behave: Behaviour) -> None:
@@ -83,11 +85,11 @@ class ActionHarness:
         return effect.id
 
     async def wait_result(self) -> tuple[Outcome, str]:
-        """Wait until the executor is idle, and return the outcome and detail of the only finished action."""
+        """Wait until the only action has finished, and return its outcome and its detail with the output."""
         await self.actions.wait_until_idle()
         (event,) = self.finished
         self.finished.clear()
-        return event.outcome, event.detail
+        return event.outcome, join_output(event.detail, event.output)
 
     def _clock(self) -> Instant:
         self.at += 1

@@ -20,6 +20,7 @@ from agent.api.incidents.faults import FaultKind, classify
 from agent.api.incidents.observations import describe_failure
 from agent.api.incidents.sentences import translate
 from agent.api.reports import Advice, CauseEntry, Statement, StatusReport
+from agent.core.output import find_output
 from agent.core.phrases import Phrase
 from agent.notify.incident import Subject, Topic
 from agent.system import causes
@@ -70,6 +71,16 @@ class Explainer:
         advice = self._advice
         return None if advice is None else translate(lambda language: advice_text(advice, "", language))
 
+    def find_output(self, why: Mapping[str, Any]) -> str:
+        """Return the output that explains a symptom best: that of its diagnosis, or else its own."""
+        found = self._find_diagnosis(why)
+        return (found.output if found is not None else "") or find_output(why)
+
+    def _find_diagnosis(self, why: Mapping[str, Any]) -> Cause | None:
+        known = self._diagnosis
+        is_known = known is not None and (known.tag, *known.nodes) == find_failed_resource(why)
+        return known if is_known else find_diagnosis(self._status, why)
+
     def explain(self, why: Any) -> Any:
         """Return a symptom, or a phrase that combines several, with each one replaced by its cause."""
         if not isinstance(why, Mapping):
@@ -95,8 +106,7 @@ class Explainer:
             return Phrase(dict(why))
         tag, node = failed
         label = find_label(view, tag)
-        known = self._diagnosis
-        found = known if known and (known.tag, *known.nodes) == failed else find_diagnosis(self._status, why)
+        found = self._find_diagnosis(why)
         if found is not None and found.id == causes.OBSERVED:
             return describe_failure(label, node, omit_unit(str(found.values["why"]), label))
         if found is not None:

@@ -19,6 +19,7 @@ from agent.api.incidents.faults import ACCESS_CHECKS, Fault, FaultKind, list_exp
 from agent.api.reports import HierarchyOnNode, HierarchyView, NodeView, Problem, StatusReport
 from agent.api.reports.evidence import Evidence
 from agent.core.effects import Kind
+from agent.core.output import attach_output, find_output
 from agent.core.phrases import Phrase, message
 from agent.executor.adaptive_timeout import CLIENT_TIMEOUT_S
 from agent.notify.incident import Announcement, Subject, Topic
@@ -145,10 +146,10 @@ def is_kept_down(status: StatusReport, subject: Subject) -> bool:
     return not (is_started or hierarchy.held or hierarchy.maintenance.stops)
 
 
-def describe_failure(tag: str, node: str, why: str) -> Phrase:
+def describe_failure(tag: str, node: str, why: str, output: str = "") -> Phrase:
     """Return the cause of an incident in which a resource has failed."""
     failure = message("incident-resource-failed", tag=tag, node=node)
-    return message("about", what=failure, why=why) if why else failure
+    return attach_output(message("about", what=failure, why=why), output) if why else failure
 
 
 def describe_condition(node: str, kind: str, text: str) -> Phrase:
@@ -249,7 +250,7 @@ def _observe_owner(hierarchy: HierarchyView, owner: str) -> Observation:
         return Observation(State.PLANNED, message("incident-probing", node=owner), is_certain=False)
     failed = service.failed_on(hierarchy, owner)
     causes = [
-        describe_failure(resource.tag, owner, resource.nodes[owner].why)
+        describe_failure(resource.tag, owner, resource.nodes[owner].why, resource.nodes[owner].output)
         for resource in reversed(hierarchy.resources)
         if resource.tag in failed and service.interrupts_service(hierarchy.resources, failed)
     ]
@@ -381,6 +382,7 @@ def _list_checks(view: HierarchyOnNode) -> set[str]:
 
 def _describe_shortfalls(node: str, view: HierarchyOnNode) -> Phrase:
     why = message("about", what=node, why="; ".join(view.shortfalls))
+    why = attach_output(why, find_output(view.shortfall_phrases))
     checks = _list_checks(view) & ACCESS_CHECKS
     return Phrase({**why, "check": str(min(checks))}) if checks else why
 
@@ -400,7 +402,9 @@ def _describe_obstacle(status: StatusReport, hierarchy: HierarchyView, node: str
         return message("incident-no-arbiter", node=node)
     if view.lacks_quorum:
         return message("incident-no-quorum", node=node)
-    return message("about", what=node, why=view.why_not) if view.why_not else _describe_shortfalls(node, view)
+    if not view.why_not:
+        return _describe_shortfalls(node, view)
+    return attach_output(message("about", what=node, why=view.why_not), find_output(view.why_not_phrase))
 
 
 def _observe_pool(pool: PoolShown | None, problems: Sequence[Problem]) -> Observation:
@@ -416,7 +420,7 @@ def _observe_pool(pool: PoolShown | None, problems: Sequence[Problem]) -> Observ
     causes = [
         _describe_absence(instance.node, "lost")
         if instance.state == "lost"
-        else describe_failure(pool.name, instance.node, instance.why)
+        else describe_failure(pool.name, instance.node, instance.why, instance.output)
         for instance in pool.instances
         if instance.state == "failed" or (instance.state == "lost" and instance.belongs)
     ]

@@ -12,6 +12,7 @@ from agent.api.incidents.observations import OVERRUN_S, describe_condition, desc
 from agent.api.reports import HierarchyView, StatusReport
 from agent.core.effects import Kind, Notice, Severity
 from agent.core.enums import Action, Outcome
+from agent.core.output import attach_output, drop_output, find_output, separate_output
 from agent.core.phrases import Phrase, message
 from agent.notify.takeover import as_failover
 from agent.storage.notice_log import LoggedNotice
@@ -163,7 +164,7 @@ class RecentEvents:
         was_owner = hierarchy.owner == node or (last is not None and last.kind is Kind.OWNERSHIP_TAKEN)
         if has_failed and was_owner and notice.tag and interrupts_service(hierarchy.resources, [notice.tag]):
             since = event.time if is_start else find_onset(event.time, notice.took_ms, None)
-            return Failure(node, describe_failure(notice.tag, node, notice.text), since)
+            return Failure(node, describe_failure(notice.tag, node, *_read_text(event)), since)
         if notice.kind in (Kind.WRITES_STALLED, Kind.CLIENT_PATH_FAILED) and notice.phrase and notice.tag:
             since = find_onset(event.time, None, notice.phrase)
             if not interrupts_service(hierarchy.resources, [notice.tag]):
@@ -176,9 +177,14 @@ class RecentEvents:
             if node == self._me and was_owner and hierarchy.maintenance is None:
                 return Failure(node, describe_condition(node, notice.kind.value, notice.text), since)
         if notice.kind is Kind.FAILOVER_BEGUN or (notice.kind, notice.severity) in _PLANNED_WORK_ALARMS:
-            why = dict(notice.phrase or {}).get("why", notice.text)
+            text, output = _read_text(event)
+            reason = dict(notice.phrase or {}).get("why", text) if event.separates_output else text
             down_ms = notice.took_ms if notice.kind is Kind.OUTAGE_OVERRUN else None
-            return Failure(node, message("about", what=node, why=why), event.time - (down_ms or 0) / 1_000)
+            return Failure(
+                node,
+                attach_output(message("about", what=node, why=drop_output(reason)), output),
+                event.time - (down_ms or 0) / 1_000,
+            )
         if notice.kind is Kind.OUT_OF_SERVICE and last is not None and last.kind is Kind.OWNERSHIP_LOST:
             return Failure(node, message("incident-ownership-lost", node=node), event.time)
         is_unplanned = name in self.inherited and name not in self.moving and not self.has_rebooted
@@ -195,3 +201,9 @@ class RecentEvents:
         else:
             return None
         return Failure(self._me, why, self._previous_end)
+
+
+def _read_text(event: LoggedNotice) -> tuple[str, str]:
+    """Return the sentence of an event, and the output that explains it."""
+    notice = event.notice
+    return separate_output(notice.text, find_output(notice.phrase) if event.separates_output else None)

@@ -25,7 +25,7 @@ from agent.api.incidents.tracker import IncidentTracker
 from agent.api.reports.evidence import Evidence
 from agent.api.routes.backend import Backend
 from agent.core.effects import Kind
-from agent.notify.incident import read_announcement
+from agent.notify.incident import Announcement, read_announcement
 from agent.runtime.context import ServiceContext
 from agent.runtime.notice_replication import NoticeReplicator
 from agent.storage.notice_log import DISK_TIMEOUT_S, NoticeLog
@@ -102,11 +102,13 @@ class IncidentReporter:
                 await self._history.refresh()  # A peer may have made the announcement a moment ago.
                 await self._update(tracker, evidence)
             announcements = tracker.due()
+            if self._notices.has_older_peer():  # The status may have quoted that peer.
+                announcements = [replace(item, separates_output=False) for item in announcements]
             for announcement in announcements:
                 tracker.enter(self._context.me, announcement)
             await self._save()
             for announcement in announcements:
-                self._notices.add(announcement.to_notice(clock.boottime_ms()))
+                self._log(announcement)
             interval_s = IDLE_INTERVAL_S if tracker.is_quiet else UNWELL_INTERVAL_S
             if await self._wait(ACTIVE_INTERVAL_S if clock.monotonic() < active_until else interval_s):
                 active_until = clock.monotonic() + ACTIVE_S
@@ -153,7 +155,11 @@ class IncidentReporter:
         for incidents in ledger.incidents.values():
             for own in filter(None, (incident.get(self._context.me) for incident in incidents)):
                 if own.time_ms >= oldest_ms and (own.subject, own.number, own.resolved) not in logged:
-                    self._notices.add(own.to_notice(self._context.clock.boottime_ms()))
+                    self._log(own)
+
+    def _log(self, announcement: Announcement) -> None:
+        notice = announcement.to_notice(self._context.clock.boottime_ms())
+        self._notices.add(notice, separates_output=announcement.separates_output)
 
     def _adopt_stored(self, stored: Ledger) -> None:
         """Continue with the stored ledger. The tracker adds the later announcements from the event log."""

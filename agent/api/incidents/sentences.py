@@ -6,6 +6,8 @@ from collections.abc import Callable
 
 from agent.api.incidents.faults import FaultKind, classify
 from agent.api.incidents.observations import Observation, State
+from agent.core.messages import shorten_reason
+from agent.core.output import attach_output, drop_output
 from agent.core.phrases import Phrase, message
 from agent.i18n import LANGUAGES, in_english, texts
 from agent.notify.incident import Announcement, Subject, Topic
@@ -22,13 +24,24 @@ def translate(render: Callable[[str], str]) -> Phrase:
     return Phrase({**message("clauses", clauses=[render("en")]), **others})
 
 
-def compose_page(describe: Callable[[Phrase], Phrase], cause: Phrase, advice: Phrase | None = None) -> Phrase:
-    """Return the sentence that `describe` makes of `cause`, with the advice, in at most `MAX_WORDS` words."""
+def compose_page(
+    describe: Callable[[Phrase], Phrase], cause: Phrase, advice: Phrase | None = None, *, output: str = ""
+) -> Phrase:
+    """Return the sentence that `describe` makes of `cause`, with the advice, in at most `MAX_WORDS` words.
+
+    `output` is attached to the cause, and is no part of those words.
+    """
+
+    def describe_briefly(max_words: int) -> Phrase:
+        return describe(attach_output(_shorten(drop_output(cause), max_words), shorten_reason(output)))
+
     cause_words = _count_words(cause)
     room = MAX_WORDS - (_count_words(describe(cause)) - cause_words)
+    if output:  # The message will say where to read it.
+        room -= _count_words(message("message-read-output", node="node", then=""))
     if advice is not None and (rest := room - _count_words(advice)) >= min(cause_words, _MIN_CAUSE_WORDS):
-        return Phrase({**describe(_shorten(cause, rest)), "advice": advice})
-    return describe(_shorten(cause, room - len(texts().notice["incident"].left.split())))
+        return Phrase({**describe_briefly(rest), "advice": advice})
+    return describe_briefly(room - len(texts().notice["incident"].left.split()))
 
 
 def find_shown_cause(opening: Announcement) -> Phrase:

@@ -45,6 +45,7 @@ from agent.api.incidents.observations import (
 from agent.api.incidents.recent_events import Failure, RecentEvents
 from agent.api.reports import StatusReport
 from agent.core.effects import Kind
+from agent.core.output import drop_output, find_output
 from agent.core.phrases import Phrase, message
 from agent.core.protocol_version import FURTHER_INCIDENTS_VERSION
 from agent.notify.incident import Announcement, Subject, Topic, read_announcement
@@ -497,8 +498,9 @@ class IncidentTracker:
             time_ms=0,
             owner=owner,
             is_certain=is_certain,
-            why=why,
-            what=sentences.compose_page(describe, cause, explainer.advice),
+            why=drop_output(why),
+            what=sentences.compose_page(describe, cause, explainer.advice, output=explainer.find_output(why)),
+            separates_output=True,
         )
 
     def _is_flapping(self, subject: Subject, opened_time: float, series: int) -> bool:
@@ -526,7 +528,7 @@ class IncidentTracker:
         if (
             subject.topic is Topic.STANDBY
             or opening.series
-            or latest in (opening.why, opening.why.get("why"))
+            or drop_output(latest) in (opening.why, opening.why.get("why"))
         ):
             return opening
         why = message("incident-later-cause", why=latest, earlier=Phrase(opening.why))
@@ -537,7 +539,9 @@ class IncidentTracker:
         describe = partial(
             self._describe_opening, subject, is_flapping=is_flapping, is_certain=opening.is_certain
         )
-        return replace(opening, why=why, what=sentences.compose_page(describe, cause, explainer.advice))
+        output = explainer.find_output(latest) or find_output(earlier)
+        what = sentences.compose_page(describe, cause, explainer.advice, output=output)
+        return replace(opening, why=drop_output(why), what=what)
 
     def _follow_up(self, incident: Incident, watch: _Watch) -> Announcement | None:
         """Return the resolution or the repetition of an open incident, if either is due."""
@@ -561,7 +565,7 @@ class IncidentTracker:
         failure = episode.failure if episode is not None else None
         cause = sentences.find_shown_cause(opening)
         if failure is not None and (not opening.is_certain or opening.is_about_client_path):
-            opening = replace(opening, is_certain=True, why=failure.why)
+            opening = replace(opening, is_certain=True, why=drop_output(failure.why))
             cause = failure.why
         if episode is not None:
             cause = self._complete_cause(opening, cause, episode)
@@ -586,7 +590,9 @@ class IncidentTracker:
                 failed_over_to=start_node if has_moved_on else "",
             )
 
-        what = sentences.compose_page(describe, sentences.as_former_cause(cause))
+        diagnosis = episode.diagnosis if episode is not None else None
+        output = (diagnosis.output if diagnosis is not None else "") or find_output(cause)
+        what = sentences.compose_page(describe, sentences.as_former_cause(cause), output=output)
         return replace(opening, resolved=True, length_ms=round(length_s * 1_000), what=what)
 
     def _complete_cause(self, opening: Announcement, cause: Phrase, episode: _Episode) -> Phrase:
@@ -600,7 +606,7 @@ class IncidentTracker:
         ):
             cause = Explainer(self._status, opening.subject, diagnosis).describe_resource(opening.why)
         # A slow stop opens the incident before it is killed.
-        if episode.kill is None or episode.kill.why == opening.why:
+        if episode.kill is None or drop_output(episode.kill.why) == opening.why:
             return cause
         return message("incident-later-cause", why=episode.kill.why, earlier=cause)
 

@@ -65,6 +65,7 @@ class ResourceOnNode(msgspec.Struct, frozen=True, kw_only=True):
     state: str  # "ISP" | "ISU" | "OSU" | "OSF" | "unknown"
     action: str | None = None  # The running action: "restore", "remove", …
     why: str = ""
+    output: str = ""  # The output of the application, script or check with which `why` ends.
     progress: str = ""  # Progress of the running action. Only the node that runs the action reports it.
 
 
@@ -394,6 +395,7 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True):
     # has one node and one resource, and lasts until the fault is over.
     diagnoses: list[Cause] = []
     aws_setup_command: str = ""  # Empty unless `kage init` has created the cluster on AWS. Since 0.7.0.
+    separates_output: bool = False  # Every node keeps its applications' output out of its own sentences.
     health: HealthReport | None = None  # None in the response to `GET /v1/status`, which queries no peer.
 
 
@@ -423,6 +425,7 @@ class ShortfallView(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     code: str = ""  # The kind of problem, such as "settings-differ". Most problems have none.
     check: str = ""  # The ID in the table of checks. A node with a release before 0.6.0 reports none.
     needs_operator: bool = False  # The problem is known not to end by itself.
+    output: str = ""  # The output of the application, script or check with which `problem` ends.
 
 
 class StandbyView(msgspec.Struct, frozen=True, kw_only=True):

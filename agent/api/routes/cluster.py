@@ -50,6 +50,7 @@ from agent.api.routes.kit_queries import local_mirrors
 from agent.api.routes.openapi import Endpoint, Operation, console_get, console_post, post
 from agent.api.routes.sequences import take_out_of_service
 from agent.api.routes.stream import stream
+from agent.api.transport.caller import wants_output
 from agent.api.transport.responses import (
     MAX_EVENT_ID,
     HttpError,
@@ -59,6 +60,7 @@ from agent.api.transport.responses import (
     read_number,
     to_json,
 )
+from agent.api.views.output import reveal_evidence
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit, BringInService, Confirm, Recover, Restart
 from agent.core.resources.manual_stop import START, STOP
@@ -262,15 +264,18 @@ class ClusterEndpoints:
         for timeout in [timeout for timeout in self._timeouts if not timeout.expired()]:
             timeout.reschedule(asyncio.get_running_loop().time())
 
-    async def status(self, _request: Request) -> Response:
-        return to_json(with_verdicts(self._reports.status()))
+    async def status(self, request: Request) -> Response:
+        return to_json(with_verdicts(self._reports.status(with_output=wants_output(request))))
 
-    async def health(self, _request: Request) -> Response:
-        return to_json(await current_health(self._backend, self._reports.status()))
+    async def health(self, request: Request) -> Response:
+        status = self._reports.status(with_output=wants_output(request))
+        return to_json(await current_health(self._backend, status, with_output=wants_output(request)))
 
-    async def evidence(self, _request: Request) -> Response:
+    async def evidence(self, request: Request) -> Response:
         status = self._reports.status()
-        return to_json(EvidenceReport(node=status.node, evidence=await self._backend.evidence.get(status)))
+        evidence = await self._backend.evidence.get(status)
+        evidence = reveal_evidence(evidence) if wants_output(request) else evidence
+        return to_json(EvidenceReport(node=status.node, evidence=evidence))
 
     async def stream(self, request: Request) -> Response:
         return stream(self._backend, request, self._stopping)
@@ -278,17 +283,20 @@ class ClusterEndpoints:
     async def events(self, request: Request) -> Response:
         limit = read_number(request, "limit", default=100, minimum=1, maximum=MAX_LIMIT)
         after = read_number(request, "after", default=0, minimum=0, maximum=MAX_EVENT_ID)
-        return to_json(await self._await_with_timeout(self._reports.events(limit, after)))
+        events = self._reports.events(limit, after, with_output=wants_output(request))
+        return to_json(await self._await_with_timeout(events))
 
     async def timelines(self, request: Request) -> Response:
         limit = read_number(request, "limit", default=1, minimum=1, maximum=MAX_LIMIT)
-        return to_json(await self._await_with_timeout(self._reports.timelines(limit)))
+        timelines = self._reports.timelines(limit, with_output=wants_output(request))
+        return to_json(await self._await_with_timeout(timelines))
 
     async def ready(self, request: Request) -> Response:
         name = request.query_params.get("hierarchy")
         name = name and self._require_hierarchy(name).name
         search = read_number(request, "search", default=1, minimum=0, maximum=1)
-        views = await (self._reports.ready_with_notes(name) if search else self._reports.ready())
+        check = partial(self._reports.ready_with_notes, name) if search else self._reports.ready
+        views = await check(with_output=wants_output(request))
         return to_json([view for view in views if not name or view.hierarchy == name])
 
     async def topology(self, _request: Request) -> Response:

@@ -23,6 +23,7 @@ from agent.api.reports.balancers import PoolReport
 from agent.api.routes.balancers import query_pools
 from agent.api.routes.core_commands import CoreCommands
 from agent.api.routes.kit_queries import source_mirrors
+from agent.api.views.output import reveal_evidence
 from agent.api.views.services import Services
 from agent.pools.reports import PoolShown
 
@@ -93,9 +94,10 @@ class EvidenceCache:
         return evidence
 
 
-async def current_health(backend: Sources, status: StatusReport) -> HealthReport:
+async def current_health(backend: Sources, status: StatusReport, *, with_output: bool) -> HealthReport:
     """Collect the evidence for `status`, and return the health state."""
-    return compute_health(with_verdicts(status), await backend.evidence.get(status))
+    evidence = await backend.evidence.get(status)
+    return compute_health(with_verdicts(status), reveal_evidence(evidence) if with_output else evidence)
 
 
 async def collect_evidence(backend: Sources, status: StatusReport) -> Evidence:

@@ -25,6 +25,7 @@ from agent.api.reports import (
 from agent.api.routes.backend import Backend
 from agent.api.routes.evidence import current_health
 from agent.api.routes.openapi import Operation, TimeoutWrapper, console_get
+from agent.api.transport.caller import wants_output
 from agent.api.transport.responses import HttpError, to_json
 from agent.api.views.facade import ClusterHistory
 from agent.config.toml.spelling import fold
@@ -64,7 +65,7 @@ class HistoryEndpoints:
     async def events(self, request: Request) -> Response:
         """Respond with the newest events that match the query or, if it has a cursor, with the next page."""
         query, after = _parse_query(request)
-        history = await self._reports.history(after, here=query.here)
+        history = await self._reports.history(after, here=query.here, with_output=wants_output(request))
         tags = _resource_tags(self._reports.status(), query.of)
         matches = await run_in_slices(_filter_events(history.events, query, tags))
         ids = after | {node: events[-1].id for node, events in history.events.items() if events}
@@ -83,8 +84,11 @@ class HistoryEndpoints:
     async def timelines(self, request: Request) -> Response:
         """Respond with the newest takeover timelines that match the query, newest first."""
         query, _ = _parse_query(request)
-        history, status = await self._reports.history({}, here=query.here), self._reports.status()
-        report = await self._reports.all_timelines(here=query.here, history=history)
+        history = await self._reports.history({}, here=query.here, with_output=wants_output(request))
+        status = self._reports.status(with_output=wants_output(request))
+        report = await self._reports.all_timelines(
+            here=query.here, history=history, with_output=wants_output(request)
+        )
         if query.of:
             hierarchy = find_hierarchy(status, query.of)
             query = msgspec.structs.replace(query, of=hierarchy.name if hierarchy else query.of)
@@ -95,7 +99,8 @@ class HistoryEndpoints:
     async def availability(self, request: Request) -> Response:
         """Respond with the uptime and the outages of each hierarchy in the queried period."""
         query, _ = _parse_query(request)
-        history, status = await self._reports.history({}, here=query.here), self._reports.status()
+        history = await self._reports.history({}, here=query.here, with_output=wants_output(request))
+        status = self._reports.status(with_output=wants_output(request))
         until = min(query.until or status.time, status.time)
         if query.since >= until:
             raise HttpError(
@@ -110,7 +115,9 @@ class HistoryEndpoints:
             until_time=until,
             hierarchies=views,
             nodes=history.nodes,
-            health=await current_health(self._backend, status) if until == status.time else None,
+            health=await current_health(self._backend, status, with_output=wants_output(request))
+            if until == status.time
+            else None,
         )
         return to_json(report)
 

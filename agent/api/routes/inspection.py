@@ -84,7 +84,7 @@ class InspectionEndpoints:
 
     async def sample(self, _request: Request) -> Response:
         """Respond with this node's round-trip times, and the metrics of the active balancers and mirrors."""
-        status = self._reports.status()
+        status = self._reports.status(with_output=True)
         tags = _charted_tags(status)
         responses = await asyncio.gather(*(self._inspector.samples(node, tags[node]) for node in tags))
         samples = [

@@ -11,8 +11,9 @@ from starlette.responses import Response
 from agent.api.reports.balancers import BALANCERS
 from agent.api.routes.core_commands import answer_report
 from agent.api.routes.openapi import Operation, TimeoutWrapper, console_get, console_post
-from agent.api.transport.caller import current_caller
+from agent.api.transport.caller import current_caller, wants_output
 from agent.api.transport.responses import HttpError, command_response, decode, read_body, to_json
+from agent.api.views.output import reveal_pool
 from agent.pools.reports import Order, PoolShown
 from agent.pools.start_order import Together
 from agent.services.pools.coordinator import Coordinator
@@ -73,9 +74,10 @@ class InstanceEndpoints:
             ),
         )
 
-    async def list_pools(self, _request: Request) -> Response:
+    async def list_pools(self, request: Request) -> Response:
         """Respond with the status of every managed pool."""
-        return to_json(await self._pools.show())
+        pools = await self._pools.show()
+        return to_json(list(map(reveal_pool, pools)) if wants_output(request) else pools)
 
     async def start_order(self, _request: Request) -> Response:
         """Respond with the order in which a cluster-wide start or stop processes hierarchies and pools."""

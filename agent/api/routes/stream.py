@@ -29,6 +29,7 @@ from agent.api.analysis.health import Evidence, with_health
 from agent.api.reports import StatusReport
 from agent.api.routes.backend import Backend
 from agent.api.transport.responses import MAX_EVENT_ID, HttpError
+from agent.api.views.output import reveal_evidence
 
 POLL_INTERVAL_S = 0.25
 BEAT_INTERVAL_S = 1.0
@@ -75,7 +76,7 @@ async def _generate_events(
     `after` is the ID of the last event that the client has received, or None to send only future events.
     """
     reports, clock = backend.reports, asyncio.get_running_loop().time
-    status = reports.status()
+    status = reports.status(with_output=True)
     last_changes, last_summary = reports.changes(), object()
     evidence: Evidence | None = None
     beat_at = refresh_at = clock()
@@ -86,15 +87,15 @@ async def _generate_events(
         changes = reports.changes()
         outdated = changes != last_changes or (evidence is not None and now >= refresh_at)
         if outdated:
-            last_changes, status = changes, reports.status()
+            last_changes, status = changes, reports.status(with_output=True)
         previous = evidence
         evidence = await backend.evidence.get(status, max_age_s=EVIDENCE_INTERVAL_S, wait_s=EVIDENCE_WAIT_S)
         if outdated or evidence is not previous:
-            report = with_health(status, evidence)
+            report = with_health(status, reveal_evidence(evidence))
             if (summary := _significant_fields(report)) != last_summary or now >= refresh_at:
                 last_summary, refresh_at = summary, now + REFRESH_INTERVAL_S
                 yield encode_sse("status", report)
-        for event in await reports.events(EVENT_BATCH_SIZE, after):
+        for event in await reports.events(EVENT_BATCH_SIZE, after, with_output=True):
             if event.id > after:
                 after = event.id
                 yield encode_sse("event", event, event.id)

@@ -13,12 +13,16 @@ from urllib.parse import quote, unquote
 
 from agent.system.operation_record import REQUESTER
 from agent.system.text import one_line
+from agent.system.withholding import find_withheld
 
 if TYPE_CHECKING:
+    from starlette.requests import Request
     from starlette.types import ASGIApp, Receive, Scope, Send
 
 HEADER = "From"  # RFC 9110, section 10.1.2. The value is a percent-encoded user name.
 OPERATION_HEADER = "Kage-Operation"  # The ID of the guided operation that sends the request.
+# A request with this header gets no output of applications, scripts or checks in the sentences of a report.
+WITHHOLD_HEADER = "Kage-Withhold"
 MAX_NAME_LENGTH = 64
 
 _caller: ContextVar[str] = ContextVar("asker", default="")
@@ -32,6 +36,11 @@ def current_caller() -> str:
 def set_caller(user: str) -> None:
     """Make the current task act on behalf of `user`."""
     _caller.set(user)
+
+
+def wants_output(request: Request) -> bool:
+    """Return whether the response to a request includes the output of applications, scripts and checks."""
+    return WITHHOLD_HEADER not in request.headers
 
 
 def local_user() -> str:
@@ -51,6 +60,8 @@ def caller_headers() -> dict[str, str]:
     )
     if operation := REQUESTER.get():
         identity[OPERATION_HEADER] = operation
+    if withheld := find_withheld():
+        identity[WITHHOLD_HEADER] = withheld
     return identity | ({"Authorization": f"Bearer {admin_token}"} if admin_token else {})
 
 

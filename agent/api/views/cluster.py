@@ -298,6 +298,7 @@ def _resource_on(
         state=report.state.value,
         action=report.action.value if report.action else None,
         why=report.why,
+        output=report.output,
         progress=agent.progress_of(tag) if node == agent.me else "",
     )
 

@@ -9,13 +9,14 @@ from agent.core.durations import format_measured_ms
 from agent.core.effects import Kind, Notice, Severity, notify
 from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.phrases import message
+from agent.notify.disclosure import disclose_notice
 from agent.runtime.notice_replication import NodeSource
 from agent.storage.notice_log import LoggedNotice
 
 
-def event_view(logged: LoggedNotice) -> EventView:
-    """Convert a logged notice to the API's event format."""
-    notice = logged.notice
+def event_view(logged: LoggedNotice, *, with_output: bool = False) -> EventView:
+    """Convert a logged notice to the API's event format, with or without an application's output."""
+    notice = disclose_notice(logged.notice, separates_output=logged.separates_output, with_output=with_output)
     return EventView(
         id=logged.id,
         time=logged.time,
@@ -36,7 +37,7 @@ def event_view(logged: LoggedNotice) -> EventView:
 
 
 def event_views(
-    notices_by_node: Mapping[NodeId, Sequence[LoggedNotice]],
+    notices_by_node: Mapping[NodeId, Sequence[LoggedNotice]], *, with_output: bool
 ) -> Generator[None, None, dict[str, Sequence[EventView]]]:
     """Convert the logged notices of each node to events, and return them by node.
 
@@ -46,7 +47,7 @@ def event_views(
     for node, notices in notices_by_node.items():
         views[node] = node_events = list[EventView]()
         for notice in notices:
-            node_events.append(event_view(notice))
+            node_events.append(event_view(notice, with_output=with_output))
             yield
     return views
 

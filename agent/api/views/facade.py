@@ -34,6 +34,7 @@ from agent.api.views.bystanders import bystanders_report
 from agent.api.views.cluster import hierarchy_view, node_view
 from agent.api.views.console import console_report
 from agent.api.views.events import event_view, event_views, source_view
+from agent.api.views.output import reveal_condition, reveal_hierarchy, reveal_readiness
 from agent.api.views.plan import (
     interruption_views,
     plan_report,
@@ -58,6 +59,7 @@ from agent.config.redaction import resource_parameters
 from agent.config.resolve.workers import is_worker
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.locations import in_service
+from agent.core.output import join_output
 from agent.core.policy.conditions import may_be_clone
 from agent.executor.check_runner import MAX_CHECK_S
 from agent.plan.outcome import HierarchyOutcome
@@ -85,16 +87,23 @@ class Facade:
     def __init__(self, agent: ReportSource, services: Services) -> None:
         self._agent, self._services = agent, services
 
-    def status(self) -> StatusReport:
-        """Return the current cluster status as seen by this node."""
+    def status(self, *, with_output: bool = False) -> StatusReport:
+        """Return the current cluster status as seen by this node.
+
+        Here and in the other reports, `with_output` adds the output of applications, scripts and checks to
+        the sentences. Such a report is only for an operator.
+        """
         agent, node = self._agent, self._agent.node
         cluster, counters = node.state.cluster, agent.comm.counters()
         arbiter = arbiter_view(agent, node, self._services.collision_detector)
         conditions = status_conditions(agent, self._services, arbiter)
+        conditions = list(map(reveal_condition, conditions)) if with_output else conditions
         unwritable = unwritable_voters([*conditions, *self._services.conditions.last_collected()])
         operations = agent.list_operations()
         # A verdict shows the operation on any hierarchy that is configured.
         unlisted = [record.refusal for record in operations if record.hierarchy not in node.context.machines]
+        hierarchies = [hierarchy_view(agent, node, spec, unwritable) for spec in cluster.hierarchies]
+        diagnoses = self._services.diagnosis.shared.list_all() if self._services.diagnosis else []
         return StatusReport(
             cluster=cluster.name,
             node=agent.me,
@@ -106,7 +115,7 @@ class Facade:
             operations=operations,
             conditions=conditions,
             nodes=[node_view(agent, node, name) for name in cluster.nodes],
-            hierarchies=[hierarchy_view(agent, node, spec, unwritable) for spec in cluster.hierarchies],
+            hierarchies=list(map(reveal_hierarchy, hierarchies)) if with_output else hierarchies,
             arbiter=arbiter,
             departing=node.state.departing and (node.state.leave is None or node.state.leave.failed is None),
             removed_by=node.state.quorum.removal.peer if node.state.quorum.removal is not None else "",
@@ -117,7 +126,9 @@ class Facade:
                 heartbeats_heard=counters.heartbeats_heard,
                 dropped={str(reason): count for reason, count in counters.dropped.items()},
             ),
-            config_refused=_refused_view(agent.config.source, self._services.reloader.rejection),
+            config_refused=_refused_view(
+                agent.config.source, self._services.reloader.rejection, with_output=with_output
+            ),
             keys_refused=_refused_view(agent.config.key_file, self._services.reloader.key_file.rejection),
             pools=[str(pool.name) for pool in agent.config.pools],
             workers=[] if is_worker(agent.me, agent.config) else [*agent.config.guests],
@@ -125,8 +136,9 @@ class Facade:
             breaches=[policy for policy in self.watched().policies if policy.breached],
             closing_rules=_closing_rules(agent.config),
             filesystems=self._services.space.views() if self._services.space is not None else [],
-            diagnoses=self._services.diagnosis.shared.list_all() if self._services.diagnosis else [],
+            diagnoses=[cause.reveal() if with_output else cause.conceal() for cause in diagnoses],
             aws_setup_command=find_setup_command(agent.config),
+            separates_output=not agent.notices.has_older_peer(),
         )
 
     def changes(self) -> object:
@@ -142,17 +154,20 @@ class Facade:
             revisions.append(self._services.diagnosis.shared.changes)
         return revisions, [notice.id for notice in newest]
 
-    async def events(self, limit: int, after: int) -> list[EventView]:
+    async def events(self, limit: int, after: int, *, with_output: bool = False) -> list[EventView]:
         """Return this node's newest `limit` events or, if `after` is not 0, the first ones after that ID."""
-        return [event_view(notice) for notice in self._agent.notices.newest(limit, after)]
+        return [
+            event_view(notice, with_output=with_output) for notice in self._agent.notices.newest(limit, after)
+        ]
 
-    async def timelines(self, limit: int) -> list[TimelineReport]:
+    async def timelines(self, limit: int, *, with_output: bool = False) -> list[TimelineReport]:
         """Return this node's newest `limit` failover, switchover and start timelines, newest first."""
-        return timelines(
-            [event_view(notice) for notice in self._agent.notices.all()], limit, self._releases()
-        )
+        events = [event_view(notice, with_output=with_output) for notice in self._agent.notices.all()]
+        return timelines(events, limit, self._releases(with_output=with_output))
 
-    async def history(self, after: Mapping[str, int], *, here: bool) -> ClusterHistory:
+    async def history(
+        self, after: Mapping[str, int], *, here: bool, with_output: bool = False
+    ) -> ClusterHistory:
         """Return the events of all nodes, or only those of this node if `here` is set.
 
         `after` maps node names to event IDs. Only events with a greater ID are returned.
@@ -165,18 +180,27 @@ class Facade:
             ]
             for source in sources
         }
-        events = await run_in_slices(event_views(later))
+        events = await run_in_slices(event_views(later, with_output=with_output))
         return ClusterHistory(events, [source_view(source, logs.get(source.node, ())) for source in sources])
 
-    async def all_timelines(self, *, here: bool, history: ClusterHistory | None = None) -> TimelinesReport:
+    async def all_timelines(
+        self, *, here: bool, history: ClusterHistory | None = None, with_output: bool = False
+    ) -> TimelinesReport:
         """Return the takeover timelines of all nodes, or only of this node if `here` is set, newest first."""
-        history = history or await self.history({}, here=here)
-        reports = await run_in_slices(build_all_timelines(history.events.values(), self._releases()))
+        history = history or await self.history({}, here=here, with_output=with_output)
+        reports = await run_in_slices(
+            build_all_timelines(history.events.values(), self._releases(with_output=with_output))
+        )
         return TimelinesReport(timelines=reports, nodes=history.nodes)
 
-    def _releases(self) -> Releases:
+    def _releases(self, *, with_output: bool) -> Releases:
         logs = self._agent.history.notices_by_node().values()
-        return Releases(event_view(notice) for log in logs for notice in log if notice.kind in RELEASE_KINDS)
+        return Releases(
+            event_view(notice, with_output=with_output)
+            for log in logs
+            for notice in log
+            if notice.kind in RELEASE_KINDS
+        )
 
     async def topology(self) -> TopologyReport:
         """Return the zones, comm paths and routes that the nodes know of, without calling AWS."""
@@ -186,10 +210,10 @@ class Facade:
             self._agent.config, facts, self._services.topology.locations, arbiter_responded=responded
         )
 
-    async def ready(self) -> list[ReadyView]:
+    async def ready(self, *, with_output: bool = False) -> list[ReadyView]:
         """Run the standby readiness check on all nodes concurrently, and return the results by hierarchy."""
         await self._services.conditions.collect()  # The status then knows which voters cannot store a vote.
-        status, readiness = self.status(), self._agent.readiness
+        status, readiness = self.status(with_output=with_output), self._agent.readiness
 
         async def check_node(node: NodeId) -> list[StandbyCheck] | str:
             try:
@@ -208,15 +232,18 @@ class Facade:
             asyncio.gather(*map(check_node, nodes)), asyncio.gather(*searches)
         )
         results = dict(zip(nodes, checks, strict=True))
-        return [
+        views = [
             ready_view(view, results, found, follows=view.name in self._agent.config.follow)
             for view, found in zip(status.hierarchies, obstacles, strict=True)
         ]
+        return list(map(reveal_readiness, views)) if with_output else views
 
-    async def ready_with_notes(self, name: str | None) -> list[ReadyView]:
+    async def ready_with_notes(self, name: str | None, *, with_output: bool = False) -> list[ReadyView]:
         """Return the result of `ready` for one or all hierarchies, with the notes that need a search."""
         deadline_s = time.monotonic() + MAX_CHECK_S
-        views = [view for view in await self.ready() if not name or view.hierarchy == name]
+        views = [
+            view for view in await self.ready(with_output=with_output) if not name or view.hierarchy == name
+        ]
         search = self._services.config_files.search
         return await with_searched_notes(views, self.status(), search, deadline_s - time.monotonic())
 
@@ -351,7 +378,10 @@ def _closing_rules(config: Config) -> list[str]:
     return list({rule.name: None for rule in rules if rule.settings.rejects_everything})
 
 
-def _refused_view(source: Path, refused: FileRejection | None) -> RefusedView | None:
+def _refused_view(
+    source: Path, refused: FileRejection | None, *, with_output: bool = False
+) -> RefusedView | None:
     if refused is None:
         return None
-    return RefusedView(source=str(source), since_time=refused.since_time, why=refused.reason)
+    why = join_output(refused.reason, refused.output if with_output else "")
+    return RefusedView(source=str(source), since_time=refused.since_time, why=why)

@@ -137,7 +137,7 @@ def _events(simulation: SimulationResult) -> list[EventView]:
     """Return the notices of all simulated nodes as events, timed by the simulation's common clock."""
     numbered = enumerate(simulation.simulation.notices, 1)
     return [
-        event_view(LoggedNotice(id_, at / 1_000, node, _with_time(notice, at)))
+        event_view(LoggedNotice(id_, at / 1_000, node, _with_time(notice, at)), with_output=True)
         for id_, (at, node, notice) in numbered
     ]
 

@@ -77,6 +77,7 @@ def _shortfall_view(found: Shortfall, *, needs_operator: bool = False) -> Shortf
         remedy=found.remedy,
         code=found.code,
         check=found.check,
+        output=found.output or "",
         needs_operator=needs_operator,
     )
 

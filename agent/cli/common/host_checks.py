@@ -47,6 +47,7 @@ from agent.reconfig.arbiter_admission import find_foreign_records
 from agent.runtime.external import PROBE_TIMEOUT_S, is_reachable
 from agent.system import support
 from agent.system.addresses import is_local
+from agent.system.withholding import join_unless_withheld
 from recovery_kits.contract import Finding, Kit
 from recovery_kits.ip import IpKit
 from recovery_kits.linux.sockets import foreign_port_holders
@@ -75,7 +76,9 @@ async def run_host_checks(config: Config, node: NodeId) -> tuple[list[FindingVie
         )
         for (tag, _), findings in zip(checks, results, strict=True):
             problems += [_to_view(tag, finding) for finding in findings if not finding.note]
-            notes += [f"{tag}: {finding.problem}: {finding.remedy}" for finding in findings if finding.note]
+            notes += [
+                f"{tag}: {_describe(finding)}: {finding.remedy}" for finding in findings if finding.note
+            ]
     if unconfined := describe_unconfined(config, node, config.resources):
         notes.append(str(unconfined))
     return problems, notes
@@ -88,11 +91,15 @@ async def find_kit_problems(config: Config, node: str, tags: Collection[Tag]) ->
     with ExitStack() as stack:
         _, kits = _make_kits(config, NodeId(node), stack)
         checks = [run_check(kits[tag].validate, CHECK_TIMEOUT_S, config.aws) for tag in tags if tag in kits]
-        return [finding.problem for findings in await asyncio.gather(*checks) for finding in findings]
+        return [_describe(finding) for findings in await asyncio.gather(*checks) for finding in findings]
 
 
 def _to_view(tag: str, finding: Finding) -> FindingView:
-    return FindingView(tag=tag, problem=finding.problem, remedy=finding.remedy, certain=finding.certain)
+    return FindingView(tag=tag, problem=_describe(finding), remedy=finding.remedy, certain=finding.certain)
+
+
+def _describe(finding: Finding) -> str:
+    return join_unless_withheld(finding.problem, finding.output)
 
 
 async def _cipher_findings() -> list[Finding]:

@@ -57,6 +57,11 @@ def _support(commands: CommandGroup) -> None:
         help="the .tar.gz file to create (default: a file in the current directory, named after the "
         "host and the time)",
     )
+    parser.add_argument(
+        "--include-output",
+        action="store_true",
+        help="also collect what applications, scripts and checks have printed, which may contain any secret",
+    )
     add_state_dir(parser)
 
 

@@ -18,6 +18,7 @@ from agent.config.load import load
 from agent.config.local_node import local_voter
 from agent.config.model import Config
 from agent.config.schema.notify import NotifySetup
+from agent.core.output import join_output
 from agent.notify.cloudwatch import CloudWatch
 from agent.notify.contract import NotSentError
 from agent.notify.factory import RegionalSessions, open_destination
@@ -75,7 +76,7 @@ async def _send(config: Config, setup: NotifySetup, node: str, sessions: Regiona
             else:
                 await destination.send(sample_message(node, cluster, setup.table.language))
     except NotSentError as error:
-        failure = str(error)
+        failure = join_output(str(error), error.output)
     except TimeoutError:
         failure = f"the destination did not respond within {SEND_TIMEOUT_S:g} s"
     took_ms = round((time.monotonic() - started_at) * 1_000)

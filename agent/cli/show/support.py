@@ -5,6 +5,7 @@ Invariants:
 - Every file that could not be collected is listed with the reason.
 - All collected text passes through `agent.cli.show.redaction` before it enters the bundle.
 - No program is run that lists the command lines of processes or the options of mounts.
+- Without `--include-output`, the bundle has nothing that an application, a script or a check has printed.
 """
 
 from __future__ import annotations
@@ -27,12 +28,14 @@ from agent.api.reports import SupportReport
 from agent.cli import exits
 from agent.cli.common.archive import pack
 from agent.cli.show.redaction import make_redactor, redact_file
+from agent.cli.show.withheld_output import choose_withheld, find_log_start, withhold_output
 from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line
 from agent.cli.ui.units import format_bytes
 from agent.config.load import MAX_BYTES
 from agent.reconfig.active import SavedConfigDamagedError, read_saved_config
 from agent.storage.journal import FILE_BYTES, MAX_FILES
-from agent.system import syscalls
+from agent.storage.notice_log import EVENTS_FILE
+from agent.system import syscalls, withholding
 from agent.system.atomic_file import create_file
 from agent.system.blocking import BlockingRunner, shielded
 from agent.system.child import Child
@@ -57,14 +60,14 @@ REPORTS: Mapping[str, tuple[str, ...]] = {  # Arguments of `kage`, by file name 
     "check.txt": ("check",),
     "doctor.txt": ("doctor",),
 }
+_JOURNALCTL = ("journalctl", "--no-pager", "--quiet", "--output=short-iso-precise")
+# The other units run applications, or commands that quote them. A script can log in the agent's unit too.
+_OWN_LOG = (
+    *("--unit=kagemusha.service", "--unit=kagemusha-console.service"),
+    *("--identifier=kagemusha", "--identifier=kage", "--identifier=systemd"),
+)
 PROGRAMS: Mapping[str, tuple[str, ...]] = {  # System commands, by file name in the bundle.
-    "log.txt": (
-        *("journalctl", "--no-pager", "--quiet", "--output=short-iso-precise", "--lines=20000"),
-        "--unit=kagemusha*",
-    ),
-    "log-kernel.txt": (
-        *("journalctl", "--no-pager", "--quiet", "--output=short-iso-precise", "--lines=5000", "--dmesg"),
-    ),
+    "log-kernel.txt": (*_JOURNALCTL, "--lines=5000", "--dmesg"),
     "services.txt": (
         *("systemctl", "--no-pager", "show", "kagemusha*"),
         "--property=Id,UnitFileState,ActiveState,SubState,Result,StatusText,StateChangeTimestamp",
@@ -104,18 +107,19 @@ def make_bundle(options: Namespace) -> int:
     texts = {}
     for file_name, text in parts.items():
         try:
-            texts[file_name] = redact_file(file_name, text, redact)
+            shown = text if options.include_output else withhold_output(file_name, text)
+            texts[file_name] = redact_file(file_name, shown, redact)
         except (ValueError, RecursionError):
             missing[file_name] = "it is not valid TOML, so its secrets cannot be masked; see check.txt"
     missing = {file_name: redact(reason) for file_name, reason in missing.items()}
-    texts["README.txt"] = _readme(texts, missing)
+    texts["README.txt"] = _readme(texts, missing, include_output=options.include_output)
     bundle = pack({f"{name}/{part}": text.encode() for part, text in texts.items()})
     create_file(file, bundle)
     report = SupportReport(file=str(file), bytes=len(bundle), parts=sorted(texts), lacks=missing)
     if options.json:
         print_json(report)
     else:
-        print_line(_summary(report))
+        print_line(_summary(report, include_output=options.include_output))
     return exits.OK
 
 
@@ -125,7 +129,8 @@ async def _collect_all(options: Namespace) -> tuple[dict[str, str], dict[str, st
     Return the collected texts by file name, the reasons for the missing files, and the redactor for both.
     """
     disk = BlockingRunner("the disk", timeout_s=COLLECT_TIMEOUT_S, max_pending=2 * MAX_FILES)
-    collectors = dict(_collectors(options, disk))
+    withheld = "" if options.include_output else await asyncio.to_thread(choose_withheld, options.socket)
+    collectors = dict(_collectors(options, disk, withheld))
     results = await asyncio.gather(*(_collect(collect) for collect in collectors.values()))
     parts = {name: text for name, (text, error) in zip(collectors, results, strict=True) if not error}
     missing = {name: error for name, (_, error) in zip(collectors, results, strict=True) if error}
@@ -146,7 +151,7 @@ async def _collect(collector: Collector) -> tuple[str, str]:
         return "", ": ".join(str(part) for part in (error.filename, error.strerror or error) if part)
 
 
-def _collectors(options: Namespace, disk: BlockingRunner) -> Iterator[tuple[str, Collector]]:
+def _collectors(options: Namespace, disk: BlockingRunner, withheld: str) -> Iterator[tuple[str, Collector]]:
     """Yield the name of each file of the support bundle, with the function that collects its content."""
     state: Path = options.state_dir
     yield "versions.txt", partial(disk.run, _versions)
@@ -158,12 +163,26 @@ def _collectors(options: Namespace, disk: BlockingRunner) -> Iterator[tuple[str,
             yield journal.name, partial(disk.run, partial(_read, journal, MAX_FILE_BYTES))
     path_options = ("--config", str(options.config.absolute()), "--socket", str(options.socket.absolute()))
     for name, arguments in REPORTS.items():
-        yield name, partial(_capture_output, *KAGE_COMMAND, *arguments, *path_options)
+        yield name, partial(_capture_output, *KAGE_COMMAND, *arguments, *path_options, withheld=withheld)
+    yield "log.txt", partial(_capture_log, options, disk)
     for name, program in PROGRAMS.items():
         yield name, partial(_capture_output, *program)
 
 
-async def _capture_output(*argv: str) -> str:
+async def _capture_log(options: Namespace, disk: BlockingRunner) -> str:
+    """Return the log of the product's units, or only the part in which all output is marked as such."""
+    argv = (*_JOURNALCTL, "--lines=20000")
+    if options.include_output:
+        return await _capture_output(*argv, "--unit=kagemusha*")
+    since = await disk.run(partial(find_log_start, options.state_dir / EVENTS_FILE))
+    if since is None:
+        raise _CollectionError(
+            "a node has run a release that does not mark output in the log; use --include-output"
+        )
+    return await _capture_output(*argv, *_OWN_LOG, f"--since=@{since:.6f}")
+
+
+async def _capture_output(*argv: str, withheld: str = "") -> str:
     """Run a program and return its stdout followed by its stderr.
 
     The exit code is ignored, because `kage doctor`, for example, exits with an error when it finds problems.
@@ -171,7 +190,7 @@ async def _capture_output(*argv: str) -> str:
     """
     if shutil.which(argv[0]) is None:
         raise _CollectionError(f"{argv[0]} is not installed")
-    environment = {**os.environ, "COLUMNS": "160", "LC_ALL": "C.UTF-8"}
+    environment = {**os.environ, "COLUMNS": "160", "LC_ALL": "C.UTF-8", withholding.VARIABLE: withheld}
     with _memory_file() as out, _memory_file() as err:
         files = (DEVNULL, out.fileno(), err.fileno())
         child = await spawn(
@@ -216,18 +235,26 @@ def _versions() -> str:
     return f"kage {version()}\npython {platform.python_version()}\n{platform.platform()}\n{release}\n"
 
 
-def _readme(texts: Mapping[str, str], missing: Mapping[str, str]) -> str:
+def _readme(texts: Mapping[str, str], missing: Mapping[str, str], *, include_output: bool) -> str:
     now = time.strftime("%Y-%m-%d %H:%M:%S %z")
-    lines = [f"Created by `kage support` {version()} on {socket.gethostname()} at {now}.", "", *sorted(texts)]
+    lines = [f"Created by `kage support` {version()} on {socket.gethostname()} at {now}."]
+    lines += [_describe_output(include_output=include_output), "", *sorted(texts)]
     if missing:
         lines += ["", "Not collected:", *(f"{name}: {reason}" for name, reason in missing.items())]
     return "\n".join(lines) + "\n"
 
 
-def _summary(report: SupportReport) -> str:
+def _describe_output(*, include_output: bool) -> str:
+    if include_output:
+        return "It has the output of applications, scripts and checks, which may contain any secret."
+    return "It omits the output of applications, scripts and checks, which `kage events` shows."
+
+
+def _summary(report: SupportReport, *, include_output: bool) -> str:
     reasons: dict[str, list[str]] = {}
     for name, reason in report.lacks.items():
         reasons.setdefault(reason, []).append(name)
     lines = [f"Wrote {report.file} ({format_bytes(report.bytes)}). Secrets and free-form values were masked."]
+    lines.append(_describe_output(include_output=include_output))
     lines += [f"Could not collect {', '.join(names)}: {reason}" for reason, names in reasons.items()]
     return "\n".join(lines)

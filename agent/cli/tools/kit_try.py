@@ -27,6 +27,7 @@ from agent.core.effects import StartAction
 from agent.core.enums import Action, Outcome
 from agent.core.events import ActionFinished
 from agent.core.ids import ActionId, NodeId, Tag
+from agent.core.output import join_output
 from agent.core.resources.machine import action_timeout_ms, max_total_ms
 from agent.executor.actions import ActionRunner
 from agent.executor.factory import KitFactory
@@ -64,12 +65,11 @@ def try_action(options: Namespace) -> int:
         print_error(f"{tag} is not configured on node {show(requested)}", f"its nodes are {', '.join(nodes)}")
         return exits.USAGE
     result = asyncio.run(_run(config, node, tag, Action(options.action)))
+    detail = join_output(result.detail, result.output)
     if options.json:
-        print_json({"outcome": result.outcome.value, "detail": result.detail})
+        print_json({"outcome": result.outcome.value, "detail": detail})
     else:
-        print_line(
-            f"{options.action}: {result.outcome.value}" + (f": {result.detail}" if result.detail else "")
-        )
+        print_line(f"{options.action}: {result.outcome.value}" + (f": {detail}" if detail else ""))
     if result.outcome is Outcome.CANCELLED:
         print_error(
             "the action was cancelled and may have been partly executed",

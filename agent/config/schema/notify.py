@@ -19,6 +19,7 @@ from agent.config.toml.positions import KeyPath
 from agent.config.toml.reader import Table, parameters_of, read_known, reject_unknown, subtables
 from agent.config.toml.values import Problems, convert, did_you_mean, join_or, show
 from agent.core.effects import Kind, Severity
+from agent.core.protocol_version import OUTPUT_VERSION
 
 MAX_URL_LENGTH = 2_048  # In characters.
 _SMTP_PORTS = {"starttls": 587, "tls": 465, "none": 25}
@@ -77,6 +78,14 @@ class NotifyTable:
         ),
     ] = ()
     language: Annotated[Literal["en", "ja"], Meta(description="The language of the notifications.")] = "en"
+    include_output: Annotated[
+        bool,
+        Meta(
+            description="Whether the notifications quote what applications, scripts and checks have printed. "
+            "That output may contain any secret, so set this only for a destination that you trust with it.",
+            extra={"since": OUTPUT_VERSION},
+        ),
+    ] = False
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -15,6 +15,7 @@ from agent.core.enums import RUNS, Holds, PeerStanding, Trust
 from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.ineligibility import describe
 from agent.core.model import Hierarchy
+from agent.core.output import attach_output, separate_output
 from agent.core.phrases import Phrase, message
 from agent.core.policy import avoidance, definitions, generations, maintenance, reachability, tracking
 from agent.core.policy.move_rules import Cause
@@ -49,7 +50,8 @@ def ineligibility(
         else active_failure(context, name, at)
     )
     if failed is not None and _has_live_peer(context, name):
-        return message("unfit-failed", tag=failed.tag, node=context.state.me, why=failed.why)
+        why, output = separate_output(failed.why, failed.output)
+        return attach_output(message("unfit-failed", tag=failed.tag, node=context.state.me, why=why), output)
     return _self_fence_reason(context, name, at) or tracking.ineligibility(machine)
 
 

@@ -10,6 +10,7 @@ from agent.core.effects import CancelAction, Effect, Failure, Kind, Severity, no
 from agent.core.enums import Action, Fault
 from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, Tag, later
 from agent.core.model import Resource
+from agent.core.output import attach_output
 from agent.core.phrases import Phrase, Text, message
 from agent.core.policy import move_backoff, reachability, rollback, shared_faults, tracking
 from agent.core.policy.eligibility import best_successor, candidates, eligible_peers, is_fallback
@@ -62,10 +63,11 @@ def fail_over(
     if obstacle:
         return _retry_locally(context, machine, fault, at=at, reason=obstacle)
     until = later(at, machine.spec.failure_timeout_ms)
-    failure = Failure(hierarchy=name, tag=fault.tag, until=until, why=fault.why, responded=responds)
-    return hand_over(
-        context, machine, failure, at, to=successor, reason=message("about", what=fault.tag, why=fault.why)
+    failure = Failure(
+        hierarchy=name, tag=fault.tag, until=until, why=fault.why, responded=responds, output=fault.output
     )
+    reason = attach_output(message("about", what=fault.tag, why=fault.why), fault.output)
+    return hand_over(context, machine, failure, at, to=successor, reason=reason)
 
 
 def roll_back(context: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect] | None:
@@ -74,10 +76,11 @@ def roll_back(context: NodeContext, machine: HierarchyMachine, at: Instant) -> l
     if overdue is None or (origin := rollback.target(context, machine, at)) is None:
         return None
     tag, until = overdue.tag, later(at, machine.spec.failure_timeout_ms)
-    cause = machine.state.resources[tag].unknown_why
-    why = f"restore: no result within {rollback.waited_ms(machine, overdue, at) // 1_000} s: {cause}"
-    failure = Failure(hierarchy=machine.spec.name, tag=tag, until=until, why=why)
-    reason = message("about", what=tag, why=why)
+    record = machine.state.resources[tag]
+    waited_s = rollback.waited_ms(machine, overdue, at) // 1_000
+    why = f"restore: no result within {waited_s} s: {record.unknown_why}"
+    failure = Failure(hierarchy=machine.spec.name, tag=tag, until=until, why=why, output=record.output)
+    reason = attach_output(message("about", what=tag, why=why), record.output)
     return hand_over(context, machine, failure, at, to=origin, reason=reason)
 
 
@@ -85,15 +88,18 @@ def apply_tracking(context: NodeContext, machine: HierarchyMachine, at: Instant)
     """Stop the hierarchy if a tracked check fails, so that another node takes over. Return None if not."""
     if (failed := tracking.failed_check(machine)) is None:
         return None
-    name, (tag, why) = machine.spec.name, failed
+    name, (tag, result) = machine.spec.name, failed
     successor = best_successor(context, name, at, cause=Cause.FAILURE)
     machine.state.leaving = PendingRelease(successor=successor)
     if successor is None:
         obstacle = describe_no_successor(candidates(context, name, at))
-        text = message("stops-for-tracked-check", why=why, because=obstacle)
+        text = attach_output(
+            message("stops-for-tracked-check", why=result.why, because=obstacle), result.output
+        )
         notice = machine.notify(at, Kind.NOWHERE_TO_GO, Severity.ALARM, text, tag=tag)
     else:
-        text = message("failing-over", to=str(successor), why=message("about", what=tag, why=why))
+        reason = attach_output(message("about", what=tag, why=result.why), result.output)
+        text = message("failing-over", to=str(successor), why=reason)
         notice = machine.notify(at, Kind.FAILOVER_BEGUN, Severity.ALARM, text)
     return [notice, *machine.set_goal(Goal.DOWN, at)]
 
@@ -233,6 +239,7 @@ def _retry_locally(
     hierarchy.retried = [tag for tag, resource in hierarchy.resources.items() if resource.failed_why]
     wait_ms = hierarchy.backoff_until - at if record.runs else INITIAL_RETRY_MS
     text = message("stays-here", why=fault.why, because=reason, seconds=wait_ms // 1000)
+    text = attach_output(text, fault.output)
     notice = machine.notify(at, Kind.NOWHERE_TO_GO, Severity.ALARM, text, tag=fault.tag)
     return [notice, *machine.advance(at)]
 

@@ -24,6 +24,7 @@ from agent.core.effects import Effect, Fence, Kind, ProbeOutside, Severity, noti
 from agent.core.enums import Fencing, PeerStanding, Quorum, Reason
 from agent.core.events import FencingEnded, OutsideProbed
 from agent.core.ids import FOREVER, HierarchyId, Instant, NodeId, later
+from agent.core.output import attach_output
 from agent.core.phrases import Phrase, message
 from agent.core.policy import adoption, maintenance
 from agent.core.policy.placement import owner_blocker
@@ -140,6 +141,7 @@ def handle_fencing_result(context: NodeContext, event: FencingEnded) -> list[Eff
     if previous_error == event.text:
         return []
     text = message("fencing-failed", why=event.text, seconds=FENCE_RETRY_MS // 1_000)
+    text = attach_output(text, event.output)
     return [notify(event.at, Kind.FENCING_FAILED, Severity.ALARM, text, peer=event.node)]
 
 

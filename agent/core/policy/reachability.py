@@ -117,7 +117,9 @@ def yield_record(context: NodeContext, name: HierarchyId, reason: str, at: Insta
     """Build the record of a voluntary handover, which this node stores for `failure_timeout`."""
     spec = context.machines[name].spec
     until = later(at, spec.failure_timeout_ms)
-    return Failure(hierarchy=name, tag=spec.resources[0].tag, until=until, why=reason, yielded=True)
+    return Failure(
+        hierarchy=name, tag=spec.resources[0].tag, until=until, why=reason, yielded=True, output=""
+    )
 
 
 def describe_difference(context: NodeContext, name: HierarchyId, node: NodeId) -> str:

@@ -14,6 +14,7 @@ from agent.core.context import NodeContext
 from agent.core.effects import Effect, FenceMyself, Kind, Severity, notify
 from agent.core.enums import OnAuthorityLost, OnShutdown, Phase, Quorum, Reason
 from agent.core.ids import HierarchyId, Instant, NodeId, later
+from agent.core.output import attach_output
 from agent.core.phrases import Text, message
 from agent.core.policy import (
     adoption,
@@ -90,9 +91,10 @@ def _abort_move(context: NodeContext, machine: HierarchyMachine, at: Instant) ->
     move_backoff.record_abort(context, machine, at)
     handover.fail(context, machine.spec.name, at)
     if is_restart:
-        notice = restart.abort(machine, unremoved.tag, unremoved.why, at)
+        notice = restart.abort(machine, unremoved.tag, unremoved.why, at, output=unremoved.output)
     else:
         text = message("move-aborted", tag=unremoved.tag, node=context.state.me, why=unremoved.why)
+        text = attach_output(text, unremoved.output)
         notice = machine.notify(at, Kind.NOWHERE_TO_GO, Severity.ALARM, text, tag=unremoved.tag)
     # A resource that stayed has already had its alarm.
     return [*([] if unremoved.stays else [notice]), *_bring_in_service(context, machine, at)]

@@ -24,6 +24,7 @@ from agent.core.context import NodeContext
 from agent.core.effects import Effect, FenceMyself, Kind, SelfFenceRecord, Severity, notify
 from agent.core.enums import Action, PeerStanding
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag, later
+from agent.core.output import attach_output, separate_output
 from agent.core.phrases import Phrase, message
 from agent.core.policy import definitions, maintenance, preconditions, tracking
 from agent.core.policy.eligibility import active_failure, out_of_sync_reason
@@ -120,7 +121,10 @@ def report_past_self_fences(context: NodeContext, at: Instant) -> list[Effect]:
         if entry.told or entry.remedy.hierarchy not in context.machines:
             continue
         entry.told, record = True, entry.remedy
-        text = message("was-reset", tag=record.tag, why=record.why, hierarchy=record.hierarchy)
+        why, output = separate_output(record.why, record.output)
+        text = attach_output(
+            message("was-reset", tag=record.tag, why=why, hierarchy=record.hierarchy), output
+        )
         effects.append(notify(at, Kind.RESOURCE_FAILED, Severity.ALARM, text, hierarchy=record.hierarchy))
     return effects
 
@@ -186,7 +190,9 @@ def _record_self_fence(
 ) -> list[Effect]:
     """Persist a self-fence record for the resource, and raise the alarm that announces the self-fence."""
     name = machine.spec.name
-    self_fence = SelfFenceRecord(hierarchy=name, tag=unremoved.tag, why=unremoved.why)
+    self_fence = SelfFenceRecord(
+        hierarchy=name, tag=unremoved.tag, why=unremoved.why, output=unremoved.output
+    )
     others = [
         entry for entry in context.state.remedies if at < entry.until and entry.remedy.tag != unremoved.tag
     ]
@@ -194,7 +200,7 @@ def _record_self_fence(
     context.state.remedies[:] = [*others, RecentSelfFence(self_fence, until, told=True)]
     persist = context.authority.persist()
     unremoved.serial = persist.serial
-    text = message("unremoved", tag=unremoved.tag, why=unremoved.why)
+    text = attach_output(message("unremoved", tag=unremoved.tag, why=unremoved.why), unremoved.output)
     return [persist, machine.notify(at, Kind.FENCING_MYSELF, Severity.ALARM, text, tag=unremoved.tag)]
 
 
@@ -206,4 +212,5 @@ def _leave_to_operator(
     text = message(
         "unremoved-stays", tag=unremoved.tag, why=unremoved.why, no_reset=reason, hierarchy=machine.spec.name
     )
+    text = attach_output(text, unremoved.output)
     return [machine.notify(at, Kind.NOWHERE_TO_GO, Severity.ALARM, text, tag=unremoved.tag)]

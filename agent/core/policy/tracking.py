@@ -18,6 +18,8 @@ from agent.core.enums import Health
 from agent.core.events import Tracked
 from agent.core.ids import Tag
 from agent.core.ineligibility import describe
+from agent.core.model import TrackResult
+from agent.core.output import attach_output
 from agent.core.phrases import Phrase, message
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Goal
@@ -41,9 +43,10 @@ def ineligibility(machine: HierarchyMachine) -> Phrase | None:
         if result is None:
             return message("unfit-check-pending", tag=tag)
         if result.health is not Health.OK:
-            return message(
+            reason = message(
                 "unfit-check-negative" if result.is_negative else "unfit-check-error", tag=tag, why=result.why
             )
+            return attach_output(reason, result.output)
     return None
 
 
@@ -52,8 +55,8 @@ def ineligibility_reason(machine: HierarchyMachine) -> str:
     return describe(ineligibility(machine))
 
 
-def failed_check(machine: HierarchyMachine) -> tuple[Tag, str] | None:
-    """Return the tag and the reason of a tracked check for which the owner must stop, or None."""
+def failed_check(machine: HierarchyMachine) -> tuple[Tag, TrackResult] | None:
+    """Return the tag and the result of a tracked check for which the owner must stop, or None."""
     hierarchy, records = machine.state, machine.state.resources
     # A restarted agent first waits for its peers' reports, because one of them may have taken over.
     if hierarchy.hands_off or (hierarchy.goal is Goal.PROBE and not hierarchy.settled):
@@ -62,5 +65,5 @@ def failed_check(machine: HierarchyMachine) -> tuple[Tag, str] | None:
         result = records[tag].track
         is_unproven = records[tag].added and not all(record.added for record in records.values())
         if result is not None and result.health is Health.FAILED and not is_unproven:
-            return tag, result.why
+            return tag, result
     return None

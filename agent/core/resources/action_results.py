@@ -23,6 +23,7 @@ from agent.core.enums import REMOVALS, Action, Fault, Outcome
 from agent.core.events import ActionFinished
 from agent.core.ids import Instant, Tag, later
 from agent.core.model import Resource
+from agent.core.output import attach_output, with_output
 from agent.core.phrases import message
 from agent.core.resources import restart, standby_probes
 from agent.core.resources.machine import REASSERT_AFTER_MS, HierarchyMachine
@@ -115,7 +116,7 @@ def _result_notices(
             result.at,
             Kind.ACTION_FINISHED,
             severity,
-            text,
+            attach_output(text, result.output),
             tag=tag,
             action=finished.action,
             took_ms=result.at - finished.since,
@@ -169,6 +170,7 @@ def _apply_probe(record: ResourceRecord, result: ActionFinished) -> None:
         case Outcome.UNKNOWN | Outcome.TIMED_OUT:
             record.activity, record.probed = Activity.UNKNOWN, True
             record.unknown_why = result.detail or "check timed out"
+            record.output = result.output
         case Outcome.CANCELLED:
             pass
 
@@ -180,7 +182,7 @@ def _apply_check(
     record.check_at = machine.next_check(spec, result.at)
     match result.outcome:
         case Outcome.OK if result.fault is Fault.IN_PART:
-            return _mark_unknown(machine, spec, result.detail, result.at)
+            return _mark_unknown(machine, spec, result.detail, result)
         case Outcome.OK:
             record.added = False
             return _mark_healthy(machine, spec, record, result.at)
@@ -190,9 +192,9 @@ def _apply_check(
             # The API accepted the change, but the change is not visible yet.
             if result.fault is Fault.IN_PART and spec.reasserts:
                 record.reassert_at = (result.at, *record.reassert_at)
-            return _mark_unknown(machine, spec, result.detail or "no response", result.at)
+            return _mark_unknown(machine, spec, result.detail or "no response", result)
         case Outcome.FAILED if result.fault is Fault.EVERYWHERE:
-            return _mark_unknown(machine, spec, f"{result.detail} (this affects every node)", result.at)
+            return _mark_unknown(machine, spec, f"{result.detail} (this affects every node)", result)
         case Outcome.TIMED_OUT:
             record.timeouts += 1
             if record.timeouts < spec.check_failures:
@@ -217,9 +219,9 @@ def _repair_drift(
     record, at = machine.state.resources[spec.tag], result.at
     record.reassert_at, record.timeouts = (at, *record.reassert_at), 0
     has_alarm, record.unknown_why = bool(record.unknown_why), reason
-    return (
-        [] if has_alarm else [machine.notify(at, Kind.RESOURCE_FAILED, Severity.ALARM, reason, tag=spec.tag)]
-    )
+    record.output = result.output
+    text = with_output(reason, result.output)
+    return [] if has_alarm else [machine.notify(at, Kind.RESOURCE_FAILED, Severity.ALARM, text, tag=spec.tag)]
 
 
 def _apply_check_after_failure(
@@ -231,15 +233,18 @@ def _apply_check_after_failure(
     return _apply_check(machine, spec, record, result) if has_passed else []
 
 
-def _mark_unknown(machine: HierarchyMachine, spec: Resource, reason: str, at: Instant) -> list[Effect]:
+def _mark_unknown(
+    machine: HierarchyMachine, spec: Resource, reason: str, result: ActionFinished
+) -> list[Effect]:
     """Mark a resource's health as unknown, and raise an alarm unless it was already unknown."""
     record = machine.state.resources[spec.tag]
     record.timeouts = 0
     was_unknown, record.unknown_why = bool(record.unknown_why), reason
+    record.output = result.output
     if was_unknown:
         return []
-    text = message("state-unknown", why=reason)
-    return [machine.notify(at, Kind.RESOURCE_UNKNOWN, Severity.ALARM, text, tag=spec.tag)]
+    text = attach_output(message("state-unknown", why=reason), result.output)
+    return [machine.notify(result.at, Kind.RESOURCE_UNKNOWN, Severity.ALARM, text, tag=spec.tag)]
 
 
 def _mark_healthy(
@@ -247,6 +252,7 @@ def _mark_healthy(
 ) -> list[Effect]:
     """Mark a resource as healthy, and emit a notice if it had failed or its health was unknown."""
     previous_problem = record.failed_why or record.unknown_why
+    previous_output, record.output = record.output, ""
     record.activity, record.timeouts = Activity.ACTIVE, 0
     record.failed_why, record.unknown_why, record.needs_recovery = "", "", False
     record.watched = record.left_failed = False
@@ -257,7 +263,7 @@ def _mark_healthy(
         machine.state.trouble = None
     if not previous_problem:
         return []
-    text = message("works-again", why=previous_problem)
+    text = attach_output(message("works-again", why=previous_problem), previous_output)
     return [machine.notify(at, Kind.RESOURCE_RECOVERED, Severity.INFO, text, tag=spec.tag)]
 
 
@@ -266,13 +272,15 @@ def _mark_failed(
 ) -> list[Effect]:
     """Handle a failed check: schedule a local recovery if the policy allows it, or escalate the failure."""
     record, at = machine.state.resources[spec.tag], result.at
+    record.output = result.output
     if machine.state.hands_off:
         return _mark_failed_in_maintenance(machine, spec, reason, at)
     record.failed_why, record.unknown_why, record.timeouts, record.activity = reason, "", 0, Activity.UNKNOWN
     record.doubted_at, record.watched, record.fault = None, True, Fault.HERE
     took_ms = result.failing_ms if result.failing_ms >= 1_000 else None  # This dates the outage back.
+    text = with_output(reason, result.output)
     effects: list[Effect] = [
-        machine.notify(at, Kind.RESOURCE_FAILED, Severity.ALARM, reason, tag=spec.tag, took_ms=took_ms)
+        machine.notify(at, Kind.RESOURCE_FAILED, Severity.ALARM, text, tag=spec.tag, took_ms=took_ms)
     ]
     window_start = at - spec.recovery_window_ms
     record.recoveries = [recovered_at for recovered_at in record.recoveries if recovered_at > window_start]
@@ -309,7 +317,9 @@ def _mark_failed_in_maintenance(
         "",
         0,
     )
-    text = message("failed-in-maintenance", why=reason, hierarchy=machine.spec.name)
+    text = attach_output(
+        message("failed-in-maintenance", why=reason, hierarchy=machine.spec.name), record.output
+    )
     return [] if had_failed else [machine.notify(at, Kind.RESOURCE_FAILED, Severity.INFO, text, tag=spec.tag)]
 
 
@@ -324,10 +334,10 @@ def _apply_recover(
             for tag in [spec.tag, *machine.dependents(spec.tag)]:
                 machine.state.resources[tag].check_at = result.at
             if result.fault is Fault.IN_PART:
-                effects += _mark_unknown(machine, spec, result.detail, result.at)
+                effects += _mark_unknown(machine, spec, result.detail, result)
             return effects
         case Outcome.UNKNOWN:
-            return _retry_later(machine, spec, result.detail, result.at)
+            return _retry_later(machine, spec, result)
         case Outcome.CANCELLED:
             return []
         case Outcome.FAILED | Outcome.TIMED_OUT:
@@ -338,6 +348,7 @@ def _apply_recover(
                 spec,
                 f"{record.failed_why}; recover: {result.detail or result.outcome.value}",
                 result.fault,
+                output=result.output,
             )
             return []
 
@@ -355,16 +366,17 @@ def _apply_restore(
             effects = _mark_healthy(machine, spec, record, result.at)
             if result.fault is not Fault.IN_PART:
                 return effects
-            return effects + _mark_unknown(machine, spec, result.detail, result.at)
+            return effects + _mark_unknown(machine, spec, result.detail, result)
         case Outcome.UNKNOWN:
             record.activity = Activity.UNKNOWN
-            return _retry_later(machine, spec, result.detail, result.at)
+            return _retry_later(machine, spec, result)
         case Outcome.CANCELLED:
             record.activity = Activity.UNKNOWN
             return []
         case Outcome.FAILED | Outcome.TIMED_OUT:
             record.activity = Activity.INACTIVE if record.started is False else Activity.UNKNOWN
             record.failed_why = f"restore: {result.detail or result.outcome.value}"
+            record.output = result.output
             # A check that passes after a failed start proves a repair only if the application had started.
             record.watched = record.responds or record.left_failed
             record.check_at = machine.next_check(spec, result.at)
@@ -372,17 +384,22 @@ def _apply_restore(
                 _escalate(machine, spec, record.failed_why, result.fault)
                 if is_repeated_failure(machine, spec.tag, result.at):
                     return []
-            text = record.failed_why
+            text = with_output(record.failed_why, result.output)
             return [machine.notify(result.at, Kind.RESOURCE_FAILED, Severity.ALARM, text, tag=spec.tag)]
 
 
-def _escalate(machine: HierarchyMachine, spec: Resource, reason: str, fault: Fault = Fault.HERE) -> None:
+def _escalate(
+    machine: HierarchyMachine, spec: Resource, reason: str, fault: Fault = Fault.HERE, *, output: str = ""
+) -> None:
     """Record a failure that cannot be repaired locally as the hierarchy's failure.
 
-    The first failure is retained, unless the new one is a stronger reason to fail over.
+    The first failure is retained, unless the new one is a stronger reason to fail over. `output`
+    replaces the output that the resource has on record.
     """
-    failure, existing = UnrecoveredFailure(tag=spec.tag, why=reason, fault=fault), machine.state.trouble
-    machine.state.resources[spec.tag].fault = fault
+    record = machine.state.resources[spec.tag]
+    failure = UnrecoveredFailure(tag=spec.tag, why=reason, fault=fault, output=output or record.output)
+    existing = machine.state.trouble
+    record.fault = fault
     if existing is None or _seriousness(machine, failure) > _seriousness(machine, existing):
         machine.state.trouble = failure
 
@@ -393,16 +410,17 @@ def _seriousness(machine: HierarchyMachine, failure: UnrecoveredFailure) -> tupl
     return not no_failover_reason(machine, failure), not record.responds
 
 
-def _retry_later(machine: HierarchyMachine, spec: Resource, detail: str, at: Instant) -> list[Effect]:
+def _retry_later(machine: HierarchyMachine, spec: Resource, result: ActionFinished) -> list[Effect]:
     """Schedule a retry with exponential backoff after an unknown result, which never causes a failover."""
     record = machine.state.resources[spec.tag]
     wait_ms = min(INITIAL_RETRY_MS << min(record.retries, 10), MAX_RETRY_MS)
-    record.retries, record.retry_at = record.retries + 1, later(at, wait_ms)
-    record.unknown_why = detail or "no response"
+    record.retries, record.retry_at = record.retries + 1, later(result.at, wait_ms)
+    record.unknown_why = result.detail or "no response"
+    record.output = result.output
     if record.retries > 1:
         return []
-    text = message("no-answer", why=record.unknown_why)
-    return [machine.notify(at, Kind.RESOURCE_UNKNOWN, Severity.ALARM, text, tag=spec.tag)]
+    text = attach_output(message("no-answer", why=record.unknown_why), result.output)
+    return [machine.notify(result.at, Kind.RESOURCE_UNKNOWN, Severity.ALARM, text, tag=spec.tag)]
 
 
 def _is_obsolete(record: ResourceRecord, finished: RunningAction, result: ActionFinished) -> bool:
@@ -427,7 +445,11 @@ def _apply_single_remove(machine: HierarchyMachine, tag: Tag, result: ActionFini
         # The resource cannot be stopped, so cancel the change and restart the other resources.
         machine.retire(())
     why = result.detail or result.outcome.value
-    return [restart.abort(machine, tag, why, result.at)] if record.stops_for_restart else []
+    return (
+        [restart.abort(machine, tag, why, result.at, output=result.output)]
+        if record.stops_for_restart
+        else []
+    )
 
 
 def _apply_while_stopping(
@@ -453,9 +475,10 @@ def _apply_while_stopping(
     if action is Action.REMOVE:
         return [machine.start_action(spec, Action.FORCE_REMOVE, result.at)]
     record.remove_error = f"remove: {result.detail or result.outcome.value}"
+    record.output = result.output
     if not is_retry:
         machine.state.unremoved = RemoveFailure(
-            spec.tag, result.detail or result.outcome.value, since=result.at
+            spec.tag, result.detail or result.outcome.value, since=result.at, output=result.output
         )
     return []
 

@@ -35,6 +35,7 @@ class ResourceReports:
                 record.activity,
                 record.remove_error or record.failed_why,
                 record.unknown_why,
+                record.output,
                 record.stopped,
                 record.finding,
                 _displayed_action(record.running),
@@ -68,7 +69,11 @@ def _build_report(tag: Tag, record: ResourceRecord, goal: Goal) -> ResourceRepor
     else:
         state, reason = ResourceState.UNKNOWN, record.unknown_why
     return ResourceReport(
-        tag=tag, state=state, action=_displayed_action(record.running), why=shorten_reason(reason)
+        tag=tag,
+        state=state,
+        action=_displayed_action(record.running),
+        why=shorten_reason(reason),
+        output="" if reason in ("", STRAY, STOPPED_BY_OPERATOR) else shorten_reason(record.output),
     )
 
 

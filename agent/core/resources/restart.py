@@ -17,6 +17,7 @@ from dataclasses import replace
 from agent.core.effects import Kind, Notify, Severity
 from agent.core.ids import Instant, NodeId, Tag
 from agent.core.messages import RestartReport, shorten_reason
+from agent.core.output import attach_output
 from agent.core.phrases import message
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Activity, Goal, HierarchyState
@@ -47,12 +48,12 @@ def resume(hierarchy: HierarchyState, stored: Collection[Tag]) -> None:
             hierarchy.restart = RestartReport(number=0, why="the owner's agent exited before it had finished")
 
 
-def abort(machine: HierarchyMachine, tag: Tag, why: str, at: Instant) -> Notify:
+def abort(machine: HierarchyMachine, tag: Tag, why: str, at: Instant, *, output: str) -> Notify:
     """Give up the stop because the resource `tag` cannot be removed, and return the alarm."""
     _end_stop(machine)
     if (report := machine.state.restart) is not None and report.pending:
         machine.state.restart = replace(report, why=shorten_reason(f"{tag} cannot be stopped: {why}"))
-    text = message("restart-aborted", tag=tag, why=why)
+    text = attach_output(message("restart-aborted", tag=tag, why=why), output)
     return machine.notify(at, Kind.NOWHERE_TO_GO, Severity.ALARM, text, tag=tag)
 
 

@@ -14,7 +14,10 @@ import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
+from msgspec.structs import replace
+
 from agent.core.messages import shorten_reason
+from agent.core.output import join_output
 from agent.system import causes
 from agent.system.causes import Cause
 from agent.system.free_space import Space
@@ -72,8 +75,10 @@ class Findings:
     detail: str  # The reason that the kit has given.
     is_start: bool  # `lines` covers a start, rather than the last seconds of a run.
     has_failed: bool = True  # False for an inconclusive action, which needs a fact or a grave error.
+    output: str = ""  # The output that explains `detail`.
     lines: list[str] = field(default_factory=list)
     answer: str = ""  # The failure of the latest health check.
+    answer_output: str = ""  # The output of that check's command.
     responds: bool = False  # That failure is a response, so the application is running.
     hangs: bool = False  # That failure is the timeout of an HTTP request.
     expired_target: str = ""  # The target of a health check that has met an expired certificate.
@@ -92,7 +97,7 @@ class Findings:
 
     def search(self, error: re.Pattern[str]) -> list[str]:
         """Return the lines of the output and the kit's reason that contain `error`."""
-        return [text for text in (*self.lines, self.detail) if error.search(text)]
+        return [text for text in (*self.lines, join_output(self.detail, self.output)) if error.search(text)]
 
     def list_named_paths(self) -> list[str]:
         """Return the first absolute paths in the errors about a full or read-only filesystem."""
@@ -103,7 +108,7 @@ class Findings:
 
     def list_contested_ports(self) -> list[int] | None:
         """Return the ports in and after the first error about an address in use, or None without one."""
-        texts = [*map(strip_prefix, self.lines), self.detail]
+        texts = [*map(strip_prefix, self.lines), join_output(self.detail, self.output)]
         for index, text in enumerate(texts):
             if _IN_USE.search(text):
                 numbers = _PORT.findall(" ".join(texts[index : index + 2]))
@@ -113,8 +118,15 @@ class Findings:
 
 def select_cause(findings: Findings) -> Cause | None:
     """Return the most decisive cause, without its node and resource, or None if nothing has failed."""
+    cause = _select(findings)
+    is_answer = findings.answer and (findings.responds or not findings.detail)
+    reason = f"its health check of {findings.answer}" if is_answer else findings.exit or findings.detail
+    return cause and replace(cause, reason=_quote(reason))
+
+
+def _select(findings: Findings) -> Cause | None:
     line = _quote(_find_line(findings))
-    answer = _quote(findings.answer)
+    answer = _quote(join_output(findings.answer, findings.answer_output))
     facts = list(_list_shown_facts(findings))
     if not (findings.is_killed or SPECIFIC_REASON.search(line)):
         facts += _list_unusable_dependencies(findings)
@@ -135,8 +147,12 @@ def select_cause(findings: Findings) -> Cause | None:
         why = f"{findings.exit} while the kernel was killing processes for lack of memory"
         return Cause(id=causes.OBSERVED, values={"why": _quote(why)})
     if answer and (findings.responds or not findings.exit):
-        return Cause(id=causes.CHECK_ANSWER, values={"answer": answer}, evidence=line)
-    return Cause(id=causes.OBSERVED, values={"why": _quote(findings.exit or findings.detail)})
+        output = _quote(findings.answer_output)
+        return Cause(
+            id=causes.CHECK_ANSWER, values={"answer": _quote(findings.answer)}, evidence=line, output=output
+        )
+    output = "" if findings.exit else _quote(findings.output)
+    return Cause(id=causes.OBSERVED, values={"why": _quote(findings.exit or findings.detail)}, output=output)
 
 
 def drop_aborted_connections(lines: Sequence[str]) -> list[str]:

@@ -289,6 +289,7 @@ class DiagnosisMonitor:
         since = subject.period.since
         findings = Findings(
             detail=result.why if result else "",
+            output=result.output if result else "",
             is_start=result is None
             or result.action in _STARTS
             or self._activity.starts.get(subject.tag, 0) >= since,
@@ -310,6 +311,7 @@ class DiagnosisMonitor:
             is_outranked = result is not None and result.action in _STARTS and monitor.awaited_time < started
             if problem.is_response or not is_outranked:
                 findings.answer = f"{target}: {self._redact(problem.why)}"
+                findings.answer_output = self._redact(problem.output)
                 findings.hangs = monitor.probe.symptom is Symptom.HUNG
             findings.responds = problem.is_response
         return findings

@@ -20,6 +20,7 @@ from functools import partial
 from agent.comm.rpc import PeerUnavailableError, UnreadableReplyError
 from agent.core.effects import Kind, Severity
 from agent.core.ids import HierarchyId, NodeId
+from agent.core.output import separate_output, with_output
 from agent.core.phrases import message
 from agent.core.protocol_version import POOL_MAINTENANCE_VERSION
 from agent.i18n import in_english
@@ -303,7 +304,13 @@ class Coordinator:
             result = self._registry.hook_result(spec.name, node)
             if result is not None and result.roll == roll.number:
                 if isinstance(
-                    updated := rolling.handle_program_exit(pool_state, node, result.trouble, view.at_ms), Halt
+                    updated := rolling.handle_program_exit(
+                        pool_state,
+                        node,
+                        with_output(*separate_output(result.trouble, result.output)),
+                        view.at_ms,
+                    ),
+                    Halt,
                 ):
                     return updated
                 pool_state = updated

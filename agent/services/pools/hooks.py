@@ -17,6 +17,7 @@ from typing import Protocol
 
 import msgspec
 
+from agent.core.output import separate_output
 from agent.runtime.context import ServiceContext
 from agent.services.pools.messages import HookResult, UpdateHook
 from agent.system.atomic_file import replace_file
@@ -25,6 +26,7 @@ from agent.system.clock import boot_id
 from agent.system.documents import read_document
 from agent.system.stores import StoreKind
 from recovery_kits.contract import CommandFailed
+from recovery_kits.sdk.results import split_error
 
 HOOK_TIMEOUT_S = 1_800.0
 DISK_TIMEOUT_S = 60.0  # This is generous, because a timeout halts the change with the instance stopped.
@@ -44,20 +46,21 @@ class HookRecord(msgspec.Struct, frozen=True, kw_only=True):
     roll: int
     boot: str  # The host's boot ID when the program started.
     trouble: str | None = None  # The error message, "" on success, or None if the exit was not observed.
+    output: str | None = None  # The program's last lines. Release 0.7.0 has stored them in `trouble`.
 
     def result(self) -> HookResult:
         """Return the result of an update program that this agent is not currently running.
 
         If its exit was not observed, the result is a success after a reboot and a failure otherwise.
         """
-        error = self.trouble
-        if error is None:
+        error, output = separate_output(self.trouble or "", self.output)
+        if self.trouble is None:
             interrupted = (
                 "the agent restarted while the update program was running. Check "
                 "on that node whether the program finished."
             )
             error = interrupted if self.boot == boot_id() else ""
-        return HookResult(roll=self.roll, trouble=error[:MAX_ERROR_CHARS])
+        return HookResult(roll=self.roll, trouble=error[:MAX_ERROR_CHARS], output=output[:MAX_ERROR_CHARS])
 
 
 class HookRunner:
@@ -79,10 +82,11 @@ class HookRunner:
                 await self._write(path, record)
         except (OSError, msgspec.MsgspecError) as error:
             trouble = f"{path}: {error}" if isinstance(error, OSError) else str(error)
-            self.results[hook.pool] = HookResult(roll=hook.roll, trouble=trouble[:MAX_ERROR_CHARS])
+            self.results[hook.pool] = HookResult(roll=hook.roll, trouble=trouble[:MAX_ERROR_CHARS], output="")
             return
         if is_new:
-            record = msgspec.structs.replace(record, trouble=await self._execute(hook))
+            trouble, output = await self._execute(hook)
+            record = msgspec.structs.replace(record, trouble=trouble, output=output)
             # If this write fails, the agent's next run treats the exit as unobserved.
             with suppress(OSError):
                 await self._write(path, record)
@@ -91,15 +95,16 @@ class HookRunner:
     async def _write(self, path: Path, record: HookRecord) -> None:
         await self._disk.run(lambda: replace_file(path, msgspec.json.encode(record)))
 
-    async def _execute(self, hook: UpdateHook) -> str:
-        """Run an update program with a timeout. Return the error message, or "" on success."""
+    async def _execute(self, hook: UpdateHook) -> tuple[str, str]:
+        """Run an update program with a timeout. Return its error, or "" on success, and its output."""
         env = {"KAGE_NODE": self._context.me, "KAGE_POOL": hook.pool}
         try:
             async with asyncio.timeout(HOOK_TIMEOUT_S):
                 await self._run_program(*shlex.split(hook.program), env=env)
         except (CommandFailed, OSError) as error:
-            return str(error) or f"the update program timed out after {HOOK_TIMEOUT_S / 60:g} min"
-        return ""
+            reason, output = split_error(error)
+            return reason or f"the update program timed out after {HOOK_TIMEOUT_S / 60:g} min", output
+        return "", ""
 
 
 def _read(path: Path) -> HookRecord | None:

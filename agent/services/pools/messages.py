@@ -11,6 +11,7 @@ import msgspec
 
 from agent.comm.rpc import EMPTY, Method, json_of
 from agent.core.ids import HierarchyId, NodeId
+from agent.core.output import separate_output, with_output
 from agent.pools.model import InstanceState, Worker
 from agent.pools.reports import Order, PoolShown
 from agent.pools.state import PoolState
@@ -31,6 +32,7 @@ class HookResult(msgspec.Struct, frozen=True, kw_only=True):
 
     roll: int
     trouble: str = ""  # The error message, or "" on success.
+    output: str | None = None  # The program's last lines. Release 0.7.0 sends them in `trouble`.
 
 
 class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -48,6 +50,7 @@ class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
     vacates: bool = False  # Whether that maintenance moves its instances to other workers.
     instances: dict[str, str] = {}  # pool -> InstanceState
     why: dict[str, str] = {}  # pool -> the cause of its instance's failure
+    output: dict[str, str] = {}  # pool -> the output that explains `why`; 0.7.0 sends it as part of `why`
     failed_with: dict[str, str] = {}  # pool -> the configuration digest at its failure, until it is up again
     ages_ms: dict[str, int] = {}  # pool -> the uptime of its instance
     memory: dict[str, float] = {}  # pool -> memory use as a percentage of its limit
@@ -56,6 +59,10 @@ class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
     starts_ms: dict[str, int] = {}  # pool -> the duration of its instance's most recent start
     ran: dict[str, HookResult] = {}  # pool -> the result of its most recent update program
     conditions: list[ConditionView] = []
+
+    def describe_failure(self, pool: str) -> tuple[str, str]:
+        """Return the reason and the output of the failure of a pool's instance, or two empty strings."""
+        return separate_output(self.why.get(pool, ""), self.output.get(pool))
 
     def to_worker(self) -> Worker:
         """Convert the report to the planner's `Worker` model.
@@ -71,7 +78,7 @@ class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
             memory_free_mib=self.memory_free_mib,
             resting=self.resting,
             vacates=self.vacates,
-            why={HierarchyId(name): reason for name, reason in self.why.items()},
+            why={HierarchyId(name): with_output(*self.describe_failure(name)) for name in self.why},
             starts_ms={HierarchyId(name): took_ms for name, took_ms in self.starts_ms.items()},
             instances={
                 HierarchyId(name): known[state] for name, state in self.instances.items() if state in known

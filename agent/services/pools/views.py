@@ -88,12 +88,14 @@ class PoolStatusBuilder:
         # A worker with an outdated assignment may have started an instance since its report.
         known = worker.instances if is_current or not pool_state.is_down else {}
         state = known.get(spec.name, InstanceState.UNKNOWN).value
+        why, output = report.describe_failure(spec.name) if report is not None else ("", "")
         return InstanceView(
             node=node,
             belongs=node in pool_state.wanted,
             state=LOST if has_all_reports and not worker.heard else state,
             stopped=node in pool_state.not_on,
-            why=report.why.get(spec.name, "") if report is not None else "",
+            why=why,
+            output=output,
             cpu=worker.cpu if worker.heard else None,
             memory_free_mib=worker.memory_free_mib if worker.heard else None,
             member=self._balancers.backend_name(spec.name, node),

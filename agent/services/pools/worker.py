@@ -277,6 +277,7 @@ class PoolWorker:
             instances={name: state.value for name, state in self._states.items()},
             failed_with=self._failed_with,
             why={name: hierarchy.failure for name, hierarchy in hierarchies.items() if hierarchy.failure},
+            output={name: hierarchy.output for name, hierarchy in hierarchies.items() if hierarchy.failure},
         )
 
     def _with_unrepaired_failure(self, hierarchy: LocalHierarchy) -> LocalHierarchy:

@@ -475,8 +475,8 @@ def path_states(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Return a list whose last item is the result of b's probe of the service, whenever b would probe it."""
     real_status, states = Facade.status, ["ok"]
 
-    def status(facade: Facade) -> StatusReport:
-        report = real_status(facade)
+    def status(facade: Facade, **options: bool) -> StatusReport:
+        report = real_status(facade, **options)
         (view,) = report.hierarchies
         path = ClientPathView(tag="app-db", address="10.0.0.9:80", node="b", state=states[-1])
         is_probed = view.owner == "a" and view.nodes["b"].eligible and view.maintenance is None

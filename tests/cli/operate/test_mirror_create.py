@@ -48,7 +48,7 @@ class FakeCreation:
         monkeypatch.setattr(mirror_jobs, "POLL_INTERVAL_S", 0.001)
         monkeypatch.setattr(polling, "POLL_INTERVAL_S", 0.001)
 
-    def _status(self) -> StatusReport:
+    def _status(self, **_options: bool) -> StatusReport:
         return ALONE if TRUST_FIRST_REPLICA in self._agent.commands else NOT_CREATED
 
     async def _details(self, node: str) -> AnswerReport:
@@ -163,7 +163,7 @@ def test_create_replaces_in_sync_replica_when_all_disks_are_blank(
 ) -> None:
     FakeCreation(agent, monkeypatch, job)
     both = stopped_mirror_status(counts, db_01=replica_view("blank"), db_02=replica_view("blank"))
-    monkeypatch.setattr(agent, "status", lambda: ALONE if last in agent.commands else both)
+    monkeypatch.setattr(agent, "status", lambda **_: ALONE if last in agent.commands else both)
     assert kage("mirror", "create", TAG, "db-01") == 0
     assert agent.commands == [CREATE, last]
 
@@ -187,7 +187,7 @@ def test_create_does_not_replace_newer_replica_with_stale_one(
 ) -> None:
     FakeCreation(agent, monkeypatch, CREATED)
     newer = stopped_mirror_status("db-02", away=away, db_01=replica_view("whole", 1_795_000_320))
-    monkeypatch.setattr(agent, "status", lambda: newer)
+    monkeypatch.setattr(agent, "status", lambda **_: newer)
     assert kage("mirror", "create", TAG, "db-01", *lose) == 1
     assert agent.commands == []
     assert f"kage: refused: {TAG}: {why}" in capsys.readouterr().err
@@ -201,7 +201,7 @@ def test_create_is_rejected_if_sibling_mirror_would_lose_writes(
         "db-02", db_01=replica_view("whole", 1_795_000_320), db_02=replica_view("whole")
     )
     both = with_second_mirror(first, db_01=replica_view("whole"), db_02=replica_view("blank"))
-    monkeypatch.setattr(agent, "status", lambda: both)
+    monkeypatch.setattr(agent, "status", lambda **_: both)
     assert kage("mirror", "create", "mirror-dir2", "db-01") == 1
     assert agent.commands == []
     assert f"refused: {TAG}: the replica on db-02 is already in sync" in capsys.readouterr().err

@@ -19,7 +19,7 @@ def three(agent, monkeypatch):
     config, status = replace(agent.config(), text=TEXT), agent.status()
     status = replace(status, node="db-01", nodes=[*status.nodes, replace(status.nodes[1], name="db-03")])
     monkeypatch.setattr(agent, "config", lambda: config)
-    monkeypatch.setattr(agent, "status", lambda: status)
+    monkeypatch.setattr(agent, "status", lambda **_: status)
 
 
 @pytest.mark.parametrize(

@@ -74,10 +74,10 @@ def _program(path: Path, script: str) -> None:
     path.chmod(0o755)
 
 
-def create_and_read_bundle(kage: Kage, node: Path) -> dict[str, str]:
+def create_and_read_bundle(kage: Kage, node: Path, *options: str) -> dict[str, str]:
     file = node / "bundle.tar.gz"
     places = ("--config", str(node / "cluster.toml"), "--state-dir", str(node / "state"))
-    assert kage("support", str(file), *places) == 0
+    assert kage("support", str(file), *places, *options) == 0
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
     with tarfile.open(file) as archive:
         read = {Path(each.name).name: archive.extractfile(each) for each in archive.getmembers()}
@@ -88,7 +88,7 @@ def test_bundle_contains_diagnostics_and_no_secrets(
     kage: Kage, node: Path, agent: FakeAgent, capsys: pytest.CaptureFixture[str]
 ) -> None:
     agent.stored_events = [event(1, text="the script said a-typed-password")]
-    parts = create_and_read_bundle(kage, node)
+    parts = create_and_read_bundle(kage, node, "--include-output")
     assert "groupware" in parts["status.txt"]
     assert json.loads(parts["status.json"])["node"] == "db-01"
     assert "the script said (hidden)" in parts["events.txt"]
@@ -148,7 +148,14 @@ def test_journal_from_bundle_replays_identically(
     replayed = capsys.readouterr().out
     assert "the replayed decision differs" not in replayed
     assert main(["replay", str(home / "from-bundle")]) == 0
-    assert capsys.readouterr().out == replayed
+    from_bundle = capsys.readouterr().out
+    assert "exited with code" in replayed
+    assert "exited with code" not in from_bundle
+
+    def list_decisions(text: str) -> list[str]:
+        return [line for line in text.splitlines() if " <- " not in line]
+
+    assert list_decisions(from_bundle) == list_decisions(replayed)
 
 
 def test_bundle_limits_time_and_output_of_each_program(

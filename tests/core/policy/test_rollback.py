@@ -45,7 +45,10 @@ def test_timeline_shows_return_after_failed_start_as_rollback() -> None:
     world.script.always(B, IP, Action.RESTORE, FAILS)
     world.command(A, bring_in_service(B))
     world.run(10_000)
-    events = [event_view(LoggedNotice(0, at / 1_000, node, notice)) for at, node, notice in world.notices]
+    events = [
+        event_view(LoggedNotice(0, at / 1_000, node, notice), with_output=True)
+        for at, node, notice in world.notices
+    ]
     back, first = timelines([event for event in events if event.node == A], 2, Releases(events))
     assert (back.rollback, first.rollback) == (True, False)
     heading = timelines_page([back], width=100, bar="#")[0]

@@ -35,7 +35,7 @@ pytestmark = pytest.mark.quick
 def test_mariadb_error_implies_health(output: str, health: Health | None) -> None:
     check = mariadb_errors.classify("MariaDB", "mysql", output)
     assert (check and check.health) is health
-    assert check is None or check.why.endswith(output.splitlines()[-1])
+    assert check is None or check.output.endswith(output.splitlines()[-1])
 
 
 @pytest.mark.parametrize(

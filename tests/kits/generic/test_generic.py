@@ -96,8 +96,9 @@ class TestGeneric(KitContract):
 
 def test_error_includes_script_output(engine: ScriptedApplication, tmp_path: Path) -> None:
     bad = write_script(tmp_path / "bad", "#!/bin/sh\necho all is lost >&2\nexit 7\n")
-    with pytest.raises(KitError, match=r"^res: restore: .*/bad exited with code 7: all is lost$"):
+    with pytest.raises(KitError, match=r"^res: restore: .*/bad exited with code 7$") as raised:
         asyncio.run(engine.kit(restore=bad).restore())
+    assert raised.value.output == "all is lost"
     check = asyncio.run(engine.kit(quick_check=bad).quick_check())
     assert check.health is Health.FAILED
     assert "all is lost" in check.why
@@ -162,14 +163,14 @@ def test_force_remove_falls_back_to_remove_script(engine: ScriptedApplication, t
 def test_error_is_one_line_with_last_lines_of_output(engine: ScriptedApplication, tmp_path: Path) -> None:
     script = write_script(tmp_path / "talks", "#!/bin/sh\nseq 100\necho\necho disk full >&2\nexit 1\n")
     check = asyncio.run(engine.kit(quick_check=script).quick_check())
-    assert check.why == f"{script} exited with code 1: 97; 98; 99; 100; disk full"
+    assert (check.why, check.output) == (f"{script} exited with code 1", "97; 98; 99; 100; disk full")
 
 
 def test_error_begins_with_decisive_line_of_long_output(engine: ScriptedApplication, tmp_path: Path) -> None:
     script = write_script(tmp_path / "talks", "#!/bin/sh\necho FATAL: no licence\nseq 9\nexit 1\n")
     with pytest.raises(KitError) as raised:
         asyncio.run(engine.kit(restore=script).restore())
-    assert raised.value.reason == f"FATAL: no licence ({script} exited with code 1: 5; 6; 7; 8; 9)"
+    assert raised.value.output == "FATAL: no licence (5; 6; 7; 8; 9)"
 
 
 def test_daemon_holding_stdout_does_not_block_restore(engine: ScriptedApplication, tmp_path: Path) -> None:

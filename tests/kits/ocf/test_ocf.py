@@ -11,6 +11,7 @@ import pytest
 from agent.config.errors import BadParameter
 from agent.core.enums import Health
 from agent.core.model import Limits
+from agent.core.output import join_output
 from agent.process.resource_cgroup import ResourceGroup
 from agent.process.runner import Runner
 from recovery_kits.contract import KitError, WorksInPart
@@ -106,10 +107,10 @@ def agent(host: Host, place: Path, monkeypatch: pytest.MonkeyPatch) -> ScriptedA
 
 
 def failure_reason(kit: OcfKit, action: str) -> str:
-    """Run an action that must fail, and return the reason in its `KitError`."""
+    """Run an action that must fail, and return the reason and the output in its `KitError`."""
     with pytest.raises(KitError) as caught:
         asyncio.run(getattr(kit, action)())
-    return caught.value.reason
+    return join_output(caught.value.reason, caught.value.output)
 
 
 def test_agent_receives_pacemaker_environment_for_primitive(agent: ScriptedAgent) -> None:
@@ -142,14 +143,16 @@ def test_check_maps_monitor_exit_code_to_health(agent: ScriptedAgent, code: int,
     agent.respond("monitor", f"{code} ocf-exit-reason:the file is gone")
     check = asyncio.run(agent.kit().quick_check())
     assert check.health is health
-    assert ("the file is gone (monitor: " in check.why) is (code != 0)
+    assert (check.output == "the file is gone") is (code != 0)
+    assert "gone" not in check.why
 
 
 def test_degraded_exit_code_raises_works_in_part(agent: ScriptedAgent) -> None:
     agent.respond("monitor", "190 ocf-exit-reason:a disk of two")
     for action in ("quick_check", "restore"):
-        with pytest.raises(WorksInPart, match="a disk of two"):
+        with pytest.raises(WorksInPart, match=r"degraded$") as raised:
             asyncio.run(getattr(agent.kit(), action)())
+        assert raised.value.output == "a disk of two"
 
 
 def test_check_is_unknown_when_agent_cannot_be_spawned(agent: ScriptedAgent) -> None:
@@ -178,13 +181,13 @@ def test_start_and_stop_are_verified_by_monitor(agent: ScriptedAgent) -> None:
     [
         (
             "6 ocf-exit-reason:no such port",
-            "no such port (start: exit code 6, invalid parameters; check the resource's configuration)",
+            "start: exit code 6, invalid parameters; check the resource's configuration: no such port",
         ),
         (
             "1 it(res)[7]: Dec 24 03:31:42 ERROR: it is broken",
-            "it is broken (start: exit code 1, generic error)",
+            "start: exit code 1, generic error: it is broken",
         ),
-        ("1 no licence", "no licence (start: exit code 1, generic error)"),
+        ("1 no licence", "start: exit code 1, generic error: no licence"),
         ("5", "start: exit code 5, not installed on this node"),
         ("77", "start: exit code 77, not defined by OCF"),
     ],

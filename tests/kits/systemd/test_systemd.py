@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import subprocess
 import time
 from collections.abc import Callable, Mapping
@@ -128,7 +129,7 @@ def test_check_maps_unit_state_to_health(active: str, sub: str, health: Health) 
 
 def test_check_of_failed_unit_suggests_journalctl() -> None:
     check = asyncio.run(kit(FakeSystemctl("failed", sub="failed")).quick_check())
-    assert check.why.endswith(f"; for details, run `journalctl -u {UNIT}`")
+    assert check.why.endswith(f" (see `journalctl -u {UNIT}`)")
 
 
 @pytest.mark.parametrize(
@@ -146,7 +147,8 @@ def test_failure_begins_with_first_error_unless_unit_was_killed(status: str, is_
     resource = kit(run)
     with pytest.raises(KitError) as raised:
         asyncio.run(resource.restore())
-    assert raised.value.reason.startswith("FATAL: no licence (systemctl start succeeded") is is_explained
+    assert (raised.value.output == "FATAL: no licence") is is_explained
+    assert not re.search("licence|shutting down", str(raised.value))
     assert resource.traces().killed == ("" if is_explained else UNIT)
 
 

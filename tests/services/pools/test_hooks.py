@@ -60,7 +60,11 @@ def test_hook_result_survives_agent_restart(machine: WorkerHost, fails: bool) ->
     machine.fails = fails
     ran = machine.run_agent(UPGRADE)
     assert ran == {
-        "shop": HookResult(roll=7, trouble="/opt/upgrade exited with code 1: no space" if fails else "")
+        "shop": HookResult(
+            roll=7,
+            trouble="/opt/upgrade exited with code 1" if fails else "",
+            output="no space" if fails else "",
+        )
     }
     assert machine.run_agent(UPGRADE) == ran
     assert machine.programs == ["/opt/upgrade 2.1"]
@@ -77,7 +81,7 @@ def test_hook_interrupted_by_reboot_counts_as_successful(machine: WorkerHost) ->
     machine.blocks = True
     machine.run_agent(UPGRADE)
     machine.boot = "second"
-    assert machine.run_agent(UPGRADE) == {"shop": HookResult(roll=7)}
+    assert machine.run_agent(UPGRADE) == {"shop": HookResult(roll=7, output="")}
     assert len(machine.programs) == 1
 
 

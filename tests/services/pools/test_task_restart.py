@@ -83,7 +83,7 @@ async def test_assigned_work_survives_restart_of_worker_task(tmp_path: Path) -> 
     worker.release.set()
     await until(lambda: worker.ran)
     task.cancel()
-    assert worker.ran == {"shop": HookResult(roll=7, trouble="")}
+    assert worker.ran == {"shop": HookResult(roll=7, trouble="", output="")}
     assert worker.started.count("upgrade") == 1
 
 

@@ -118,6 +118,7 @@ class VirtualParameters:
 class VirtualKit(Kit[VirtualParameters]):
     """A resource that counts as running on its host from the start of `restore` to the end of `remove`."""
 
+    separates_output = True
     kind, summary, Parameters = "virtual", "a resource of the virtual cluster", VirtualParameters
 
     @classmethod

@@ -23,6 +23,7 @@ from agent.cli.guided.protect.move import Move, load_record
 from agent.cli.guided.steps import UNFINISHED, Step, StepError
 from agent.cli.ui.sentences import Paragraph, Sentence
 from agent.cli.ui.terminal import ProgressLine, print_error, print_line
+from agent.core.output import join_output
 from agent.core.phrases import message
 from agent.services.hosts.mirror_setup import mount_point
 from agent.services.hosts.record import pending_settings_path
@@ -171,10 +172,12 @@ def require_movable(
     async def find_problems() -> list[str]:
         # The plan guards or disables Debian's automatic start.
         findings = [item for item in await kit.validate() if not item.note and item.code != "starts-at-boot"]
-        problems = [f"{finding.problem} ({finding.remedy})" for finding in findings]
+        problems = [
+            f"{join_output(finding.problem, finding.output)} ({finding.remedy})" for finding in findings
+        ]
         if is_running and (check := await kit.quick_check()).health is not Health.OK:
             readme = page(f"recovery_kits/{kit.kind}/README.md")
-            problems.append(f"{check.why} (see {readme})")
+            problems.append(f"{join_output(check.why, check.output)} (see {readme})")
         paths = await kit.data_paths() if isinstance(kit, VerifiesTakeover) and not problems else ()
         return problems + [
             f"{item.what} {item.path.resolve()} would stay behind ({remedy})"

@@ -13,6 +13,7 @@ from agent.cli.guided import host
 from agent.cli.guided.protect.application import Directory, Unit
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.steps import StepError
+from agent.core.output import join_output
 from agent.services.hosts import system
 from agent.system.text import shell_word
 from recovery_kits.contract import CommandFailed, Health, KitError, WorksInPart
@@ -28,14 +29,16 @@ def find_fault(cluster: Cluster, unit: Unit) -> str:
     async def check() -> str:
         async with asyncio.timeout(ANSWER_TIMEOUT_S):
             result = await (probe.run() if probe else kit.quick_check())
-        return "" if result.health is Health.OK else result.why
+        return "" if result.health is Health.OK else join_output(result.why, result.output)
 
     with cluster.trial(unit.check_keys()) as (kit, probe):
         try:
             return asyncio.run(check())
         except WorksInPart:
             return ""  # The cluster keeps such a unit in service, and the result reports it.
-        except (CommandFailed, KitError, TimeoutError) as error:
+        except KitError as error:
+            return join_output(str(error), error.output)
+        except (CommandFailed, TimeoutError) as error:
             return str(error) or "the check timed out"
 
 

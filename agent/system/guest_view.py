@@ -1,8 +1,7 @@
-"""Removes the text that may quote a script from the reports that the console sends to a guest.
+"""Removes all free-form text from a report or an event, as for a guest of the console.
 
-A kit puts the output of a program into the reason for a failure. That reason reaches peers, stored events and
-other messages as plain text, in which the output cannot be recognized. A guest therefore gets states, names,
-figures and the sentences of the message catalogue, but no free-form text.
+The result has states, names, figures and the sentences of the message catalogue. An event whose sentences may
+contain an application's output leaves the hosts in this form too.
 
 Invariants:
 - Whether a text is hidden depends on the field that holds it, so the rule also covers older peers and events.
@@ -14,11 +13,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Set as AbstractSet
+from dataclasses import replace
 from typing import Any
 
 import msgspec
 
 from agent import i18n
+from agent.core.effects import Notice
+from agent.core.output import OUTPUT
 from agent.decoding import decode_json
 
 HIDDEN = "(hidden from guests)"
@@ -26,8 +28,9 @@ HIDDEN = "(hidden from guests)"
 FREE_TEXT = frozenset(
     {"why", "why_not", "why_unknown", "text", "progress", "trouble", "troubles", "problem", "remedy"}
     | {"shortfalls", "unproved", "warnings", "remarks", "rolling", "returned", "question", "error"}
-    | {"changed_files", "aws_setup_command", "evidence", "files", "restore_command"}
+    | {"changed_files", "aws_setup_command", "evidence", "files", "restore_command", OUTPUT}
 )
+_JOURNAL_TEXT = FREE_TEXT | {"detail", "failed_why", "unknown_why", "remove_error"}
 # The URL in the command of a guided operation may contain a token.
 _CHECK_URL = re.compile(r"(?<=--check )\S+")
 # The fields that map a configured name to a string. Such a name may equal the name of a field.
@@ -51,6 +54,24 @@ def filter_report(body: bytes) -> bytes:
     """Return a JSON report, or the data of a server-sent event, as a guest may see it."""
     report = decode_json(body, type=object)
     return msgspec.json.encode(_filter(report, "", _public_texts(report)))
+
+
+def filter_notice(notice: Notice) -> Notice:
+    """Return a notice as a guest may see it."""
+    phrase = _filter_phrase(notice.phrase, "")
+    return replace(notice, phrase=phrase, text=i18n.texts().render(phrase, HIDDEN) if phrase else HIDDEN)
+
+
+def filter_journal(entry: Any) -> Any:
+    """Return a decoded line of the core's journal without free-form text, which decides nothing."""
+    if isinstance(entry, list):
+        return [filter_journal(item) for item in entry]
+    if not isinstance(entry, dict):
+        return entry
+    return {
+        key: HIDDEN if key in _JOURNAL_TEXT and isinstance(item, str) and item else filter_journal(item)
+        for key, item in entry.items()
+    }
 
 
 def _public_texts(report: Any) -> set[str]:

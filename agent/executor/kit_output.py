@@ -1,0 +1,44 @@
+"""Separates a kit's own words from the output that it quotes, as `agent.core.output` requires.
+
+Invariant: every text of a kit counts as output, unless the kit is built in or declares `separates_output`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from agent.core.output import join_output, separate_output, with_output
+from agent.core.phrases import Text
+from recovery_kits.contract import Check, Finding, Kit, KitError
+
+
+def separate_kit_output(kind: type[Kit[Any]], reason: str, output: str = "") -> tuple[str, str]:
+    """Return the reason and the output of a result of the kit class `kind`."""
+    if kind.separates_output or kind.__module__.startswith("recovery_kits."):
+        return reason, output
+    return separate_output(join_output(reason, output), None)
+
+
+def separate_check(kit: Kit[Any], check: Check) -> Check:
+    """Return the result of a kit's check without output in its reason."""
+    why, output = separate_kit_output(type(kit), str(check.why), check.output)
+    return replace(check, why=why, output=output)
+
+
+def separate_finding(kit: Kit[Any], finding: Finding) -> Finding:
+    """Return a kit's finding without output in its problem."""
+    problem, output = separate_kit_output(type(kit), finding.problem, finding.output)
+    return replace(finding, problem=problem, output=output)
+
+
+def separate_error(kit: Kit[Any], error: BaseException) -> tuple[str, str]:
+    """Return the reason and the output of an exception that a kit has raised."""
+    if isinstance(error, KitError):
+        return separate_kit_output(type(kit), str(error.reason), error.output)
+    return type(error).__name__, str(error)
+
+
+def separate_text(kind: type[Kit[Any]], text: Text) -> Text:
+    """Return the text of an event or a condition of the kit class `kind`, with any output attached."""
+    return with_output(*separate_kit_output(kind, text)) if isinstance(text, str) else text

@@ -1,0 +1,26 @@
+"""Decides what a reader of an event gets of an application's output.
+
+Invariant: an event whose sentences may contain output is shown as to a guest, unless the reader may have
+the output.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from agent.core.effects import Notice
+from agent.core.output import drop_output, find_output, join_output, reveal_output
+from agent.i18n import texts
+from agent.system.guest_view import filter_notice
+
+
+def disclose_notice(notice: Notice, *, separates_output: bool, with_output: bool) -> Notice:
+    """Return a logged notice with the output in its sentences, or with no output at all."""
+    if not (with_output or separates_output):
+        return filter_notice(replace(notice, phrase=drop_output(notice.phrase)))
+    if not (output := find_output(notice.phrase)):
+        return notice
+    if not with_output:
+        return replace(notice, phrase=drop_output(notice.phrase))
+    phrase = reveal_output(notice.phrase)
+    return replace(notice, phrase=phrase, text=texts().render(phrase, join_output(notice.text, output)))
