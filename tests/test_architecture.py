@@ -78,6 +78,7 @@ ALLOWED = {
         "agent.system.manual",
         "agent.system.package_hints",
         "agent.system.quotations",
+        *(f"agent.system.{name}" for name in ("start_effects", "tmpfiles", "user_paths")),
         "agent.system.unit_properties",
         "agent.system.procfs",
         "agent.decoding",

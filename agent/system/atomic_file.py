@@ -21,7 +21,7 @@ def replace_file(path: Path, content: bytes, *, mode: int = 0o600) -> None:
     Missing parent directories are created. If `path` is a symbolic link, its target is replaced.
     The file keeps its SELinux label. A new file gets the policy's label if `mode` lets other users read it.
     """
-    path = path.resolve()
+    path = path.resolve() if path.is_symlink() else path  # A parent from `user_paths` stays pinned.
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     new = Path(name)

@@ -10,6 +10,8 @@ from __future__ import annotations
 import errno
 import os
 import signal
+import struct
+from collections.abc import Sequence
 
 # These numbers are the same on all architectures. glibc has functions for the calls only since version 2.36.
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
@@ -21,6 +23,8 @@ _FS_CLOEXEC = 1  # Both FSOPEN_CLOEXEC and FSMOUNT_CLOEXEC in linux/mount.h.
 _FSCONFIG_CREATE = 6
 _PERF_EVENT_OPEN = {"x86_64": 298, "aarch64": 241}  # This number depends on the architecture.
 _PERF_CLOEXEC = 8
+_SETGROUPS = {"x86_64": 116, "aarch64": 159}
+_PR_SET_DUMPABLE = 4
 
 
 def pidfd_open(pid: int) -> int:
@@ -72,6 +76,26 @@ def mount_detached(filesystem: str) -> int:
         return _call_libc("syscall", _FSMOUNT, context, _FS_CLOEXEC, 0)
     finally:
         os.close(context)
+
+
+def set_file_credentials(uid: int, gid: int, groups: Sequence[int]) -> None:
+    """Set the IDs with which only the current thread accesses files, and disable the process's core dumps.
+
+    While the UID is not 0, the thread has none of root's capabilities for files. See setfsuid(2).
+    """
+    if (number := _SETGROUPS.get(os.uname().machine)) is None:
+        raise OSError(errno.ENOSYS, "the number of setgroups is unknown for this architecture")
+    import ctypes  # noqa: PLC0415
+
+    libc = ctypes.CDLL(None)
+    # The C library's setgroups would change all threads.
+    _call_libc("syscall", number, len(groups), struct.pack(f"{len(groups)}I", *groups))
+    for function, value in ((libc.setfsgid, gid), (libc.setfsuid, uid)):
+        function(ctypes.c_uint(value))
+        # These calls report no error, but return the ID that the thread had before.
+        if ctypes.c_uint(function(ctypes.c_uint(value))).value != value:
+            raise PermissionError(errno.EPERM, f"cannot access files with the ID {value}")
+    libc.prctl(_PR_SET_DUMPABLE, 0)  # The kernel has reset this flag to fs.suid_dumpable.
 
 
 def _call_libc(name: str, *arguments: int | bytes) -> int:
