@@ -13,6 +13,7 @@ import ssl
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -21,13 +22,17 @@ from agent.core.model import Cluster
 from agent.core.phrases import Phrase, Text, message
 from agent.executor.check_runner import describe_error, own_finding
 from agent.executor.data_placement import Placement, StorageMap
+from agent.executor.needed_directories import find_uncreated
+from agent.system import tmpfiles, user_paths
 from agent.system.blocking import BlockingRunner
+from agent.system.readiness_checks import CheckId
 from agent.system.text import shell_word
 from recovery_kits.contract import Finding, Kit, NeededFile, ProvidesStorage, Run, Same, VerifiesTakeover
 from recovery_kits.linux.disk_format import DiskFormat, HasDiskFormat, check_format
 from recovery_kits.linux.sockets import conflicting_listeners
 from recovery_kits.linux.users import as_user
 from recovery_kits.sdk.output import read_output
+from recovery_kits.sdk.takeover import NeededDirectory
 
 # The time for one resource to list or verify its needs. A database starts several programs for that, on an
 # owner that may be saturated. A readiness check waits for the owner and then for the standby.
@@ -50,6 +55,7 @@ class Expectations:
     identity: dict[str, str] = field(default_factory=dict)
     storage: dict[str, str] = field(default_factory=dict)  # the identity of each shared storage resource
     disk_format: DiskFormat | None = None
+    directories: list[NeededDirectory] = field(default_factory=list)
 
 
 @asynccontextmanager
@@ -107,6 +113,9 @@ class TakeoverVerifier:
             items = await self._in_thread(lambda: _host_items(storage, same))
             items += [Same("link", str(link)) for link in placement.host_links]
             expected.files, moving = await self._in_thread(lambda: _split_files(storage, needs.files))
+            expected.directories = await self._in_thread(
+                lambda: _host_directories(storage, needs.directories)
+            )
             expected.findings += await self._check_files(moving, kit.tools.node)
         return expected, list(dict.fromkeys(items))
 
@@ -126,6 +135,7 @@ class TakeoverVerifier:
         findings = list(expected.findings)
         async with uncertain_on_error(findings, f"whether this standby has what {owner} uses"):
             findings += await self._check_files(expected.files, message("this-standby"))
+            findings += await self._check_directories(expected.directories)
             if expected.disk_format is not None:
                 findings += await check_format(expected.disk_format, owner, self._run)
             if expected.listeners:
@@ -140,6 +150,17 @@ class TakeoverVerifier:
                 if (ours := identity.get(name, theirs if gets_data else "none")) != theirs:
                     problem = message("shortfall-differs", item=name, ours=ours, theirs=theirs, owner=owner)
                     findings.append(own_finding(problem, f"set up this standby to use the same as {owner}"))
+        return findings
+
+    async def _check_directories(self, directories: Collection[NeededDirectory]) -> list[Finding]:
+        """Return a finding for each directory that neither this host nor its user would create."""
+        findings = list[Finding]()
+        for directory in await find_uncreated(self._run, directories):
+            problem = message(
+                "shortfall-uncreated", item=directory.path, why=directory.why, name=directory.user
+            )
+            remedy = await self._in_thread(partial(tmpfiles.describe_remedy, directory.path, directory.user))
+            findings.append(replace(own_finding(problem, remedy), code=CheckId.NEEDED_DIRECTORY.value))
         return findings
 
     async def _check_files(self, files: Collection[NeededFile], where: Text) -> list[Finding]:
@@ -205,6 +226,12 @@ def _host_items(storage: StorageMap, items: Iterable[Same]) -> list[Same]:
     return found
 
 
+def _host_directories(storage: StorageMap, directories: Iterable[NeededDirectory]) -> list[NeededDirectory]:
+    """Return the directories that do not move with the service, under the names that a standby uses."""
+    places = ((directory, storage.on_standby(Path(directory.path))) for directory in directories)
+    return [replace(directory, path=str(path)) for directory, path in places if path is not None]
+
+
 def _split_files(
     storage: StorageMap, files: Iterable[NeededFile]
 ) -> tuple[list[NeededFile], list[NeededFile]]:
@@ -234,7 +261,8 @@ def _file_fault(file: NeededFile, is_accessible: bool) -> tuple[Phrase, str] | N
             message("needed-exposed"),
             f"chmod {'640' if status.st_uid == 0 else '600'} {shell_word(path)}",
         )
-    if file.certificate and Path(file.certificate).exists() and not _is_key_of(path, file.certificate):
+    has_certificate = file.certificate and Path(file.certificate).exists()
+    if has_certificate and not user_paths.call_as(file.user, _is_key_of, path, file.certificate):
         fault = message("needed-wrong-key", item=file.certificate)
         return fault, "install a certificate together with its key"
     return None
@@ -242,11 +270,12 @@ def _file_fault(file: NeededFile, is_accessible: bool) -> tuple[Phrase, str] | N
 
 def _is_key_of(key: Path, certificate: str) -> bool:
     """Return whether a private key matches a certificate. A key with a passphrase is assumed to match."""
-    with key.open("rb") as opened:
-        if b"ENCRYPTED" in opened.read(_MAX_KEY_BYTES):
-            return True
+    if b"ENCRYPTED" in user_paths.read_bytes(key, _MAX_KEY_BYTES):
+        return True
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(certificate, key, password="")
     except ssl.SSLError:
         return False
+    except PermissionError:  # The certificate has a finding of its own.
+        return True
     return True

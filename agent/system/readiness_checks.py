@@ -151,7 +151,11 @@ CHECKS: dict[CheckId, Row] = {
         "A requirement of a database, a container, a disk format or a health check is not met.", _PROBLEM
     ),
     CheckId.NEEDED_FILE: Row("A needed program, library or file is missing, empty or unreadable.", _FATAL),
-    CheckId.NEEDED_DIRECTORY: Row("A directory is missing, and no start creates it.", _FATAL),
+    CheckId.NEEDED_DIRECTORY: Row(
+        "A directory is missing, and no start creates it. For a database, this includes a directory in "
+        "`/run` that only the next reboot will remove.",
+        _FATAL,
+    ),
     CheckId.USED_FILE: Row(
         "A file that the units have read is missing or unreadable, or such an archive of code differs.",
         _FATAL,

@@ -6,6 +6,7 @@ Invariants:
   help: crash recovery, overload, a full disk, authentication, or a query that does not suit the schema. Any
   other error, and a missing main process, is FAILED at once. With `unit`, `GuardedUnit` adds an exception.
 - What a check has learned about a server is cached only for the lifetime of the server's main process.
+- The server's user controls its settings, data and logs, so the kit opens them as that user (`user_paths`).
 - A remove always begins with a clean shutdown, and reports a forced stop to operators if it has to escalate.
 """
 
@@ -16,7 +17,7 @@ import pwd
 import signal
 import time
 from abc import abstractmethod
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -26,6 +27,7 @@ from msgspec import Meta
 
 from agent.core.enums import Action
 from agent.core.model import Thing
+from agent.system import tmpfiles, user_paths
 from agent.system.text import shell_word
 from recovery_kits.contract import (
     Check,
@@ -39,11 +41,18 @@ from recovery_kits.contract import (
     WorksInPart,
 )
 from recovery_kits.databases.listeners import Address, tcp_listeners
-from recovery_kits.databases.server import DatabaseServer, waits_for_disk, work_done
+from recovery_kits.databases.server import (
+    DatabaseServer,
+    is_stock_directory,
+    make_directory,
+    waits_for_disk,
+    work_done,
+)
 from recovery_kits.databases.unit import ServerUnit
 from recovery_kits.linux.processes import Process
 from recovery_kits.linux.shutdown import ShutdownResult, follow_shutdown
 from recovery_kits.linux.users import as_user
+from recovery_kits.sdk.takeover import NeededDirectory
 from recovery_kits.sdk.traces import LeavesTraces, Traces
 from recovery_kits.sdk.units import RunsUnit
 from recovery_kits.sdk.workload import ShowsWorkload, Workload
@@ -165,6 +174,7 @@ class DatabaseKit(
     title: ClassVar[str] = ""  # The title prefix of child processes, or "" for a single-process server.
     shutdown_signal: ClassVar[signal.Signals]  # Requests a clean shutdown that disconnects the clients.
     logs: ClassVar[Path]  # The distribution's log directory. If it is missing, the log is in `data`.
+    stock_directories: ClassVar[tuple[Path, ...]]  # The distributions' own directories in /run.
 
     def __init__(self, parameters: DatabaseParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
@@ -186,6 +196,13 @@ class DatabaseKit(
     @abstractmethod
     async def _start(self, installed: Installed) -> None:
         """Start the database server in the background. Raise CommandFailed or OSError on failure."""
+
+    @abstractmethod
+    async def _list_directories(self, installed: Installed) -> Mapping[Path, str]:
+        """Return the directories for the server's sockets and similar files, each with its setting.
+
+        May raise CommandFailed or OSError.
+        """
 
     async def _prepare_start(self, installed: Installed) -> None:
         """Verify the data and delete stale files, whether the kit or a unit then starts the server."""
@@ -328,7 +345,7 @@ class DatabaseKit(
         """Return the server's unit, or else the logs of the kit's own start."""
         if self._unit is not None:
             return Traces(units=(self._unit.name,))
-        return Traces(files=tuple(self.server.log_offsets) or (self.server.log,))
+        return Traces(files=tuple(self.server.log_offsets) or (self.server.log,), user=self.server.started_as)
 
     async def find_workload(self, action: Action) -> Workload:
         """Return the processes of a shutdown. The kit reports the progress of a start itself."""
@@ -348,6 +365,39 @@ class DatabaseKit(
             raise self.error("relies-on", str(error)) from error
         needed += await unit_requirements(self.tools.run, self._unit.name) if self._unit else []
         return [item for item in needed if not Path(item.name).is_relative_to(self.parameters.data)]
+
+    async def needed_directories(self) -> list[NeededDirectory] | None:
+        """Return the directories that a start needs, and that neither root nor `unit` creates.
+
+        Return None if this node does not have the data. May raise CommandFailed or OSError.
+        """
+        if self._is_unmounted():
+            return None
+        try:
+            installed = await asyncio.to_thread(self._find_installation)
+        except MissingPrerequisiteError:
+            return None
+        directories = await self._list_directories(installed)
+        others = await asyncio.to_thread(
+            lambda: [path for path in directories if not is_stock_directory(path, self.stock_directories)]
+        )
+        if others and self._unit:
+            others = await self._unit.drop_created(others)
+        return [
+            NeededDirectory(path=str(path), why=directories[path], user=installed.user) for path in others
+        ]
+
+    async def _make_directories(self, installed: Installed, directories: Mapping[Path, str]) -> None:
+        """Create the directories that `_list_directories` has returned, as far as the server's user may."""
+        for path, setting in directories.items():
+            try:
+                await asyncio.to_thread(make_directory, path, installed.user, self.stock_directories)
+            except PermissionError as error:
+                problem = f"{installed.user} cannot create {path}, which is needed for {setting}"
+                remedy = await asyncio.to_thread(tmpfiles.describe_remedy, path, installed.user)
+                if self._unit is None:
+                    raise MissingPrerequisiteError(problem, remedy) from error
+                self.tools.log(f"{problem}. Unless {self._unit.name} creates it: {remedy}")
 
     def _enabled_units(self) -> list[Finding]:
         """Return a note for each enabled systemd unit that starts this kind of database server at boot.
@@ -544,7 +594,7 @@ def server_user(data: Path, user: str | None) -> pwd.struct_passwd:
     Raise `MissingPrerequisiteError` if the user does not exist, and OSError if the directory cannot be read.
     """
     try:
-        return pwd.getpwnam(user) if user else pwd.getpwuid(data.stat().st_uid)
+        return pwd.getpwnam(user) if user else pwd.getpwuid(user_paths.find_owner(data))
     except KeyError as error:
         description = user or f"with the UID that owns {data}"
         raise MissingPrerequisiteError(

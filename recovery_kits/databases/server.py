@@ -18,11 +18,11 @@ import re
 import signal
 import time
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from agent.system import file_labels, procfs
+from agent.system import file_labels, procfs, user_paths
 from recovery_kits.contract import Run
 from recovery_kits.linux import processes
 from recovery_kits.linux.processes import Process, ProcessFilter
@@ -55,6 +55,7 @@ class DatabaseServer:
     last_scan: list[Process] = field(default_factory=list)  # The result of the last process scan.
     # The size of each log file when this object last started the server.
     log_offsets: dict[Path, int] = field(default_factory=dict)
+    started_as: str = ""  # The user as which this object last started the server.
     hidden: bool = False  # Selects the server whose directory a mount on `data` hides instead.
     _scan_cpu_s = (
         0.0  # The CPU time of the last process scan, which reads a file for every process on the host.
@@ -68,7 +69,10 @@ class DatabaseServer:
         `own_log` is a file to which the server redirects its output. May raise CommandFailed or OSError.
         """
         logs = (own_log, self.log) if own_log else (self.log,)
-        self.log_offsets = await asyncio.to_thread(lambda: {log: _size(log) for log in logs})
+        self.started_as = user
+        self.log_offsets = await asyncio.to_thread(
+            user_paths.call_as, user, lambda: {log: _size(log) for log in logs}
+        )
         await run(
             *await asyncio.to_thread(as_user, user), "sh", "-c", _IN_BACKGROUND, str(self.log), *argv, env=env
         )
@@ -115,7 +119,7 @@ class DatabaseServer:
         """Return the last lines that the server has logged since its start, or a pointer to the empty log."""
         offsets = self.log_offsets or {self.log: 0}
         for log, offset in offsets.items():
-            if tail := await asyncio.to_thread(summarize_log, log, offset, max_lines):
+            if tail := await asyncio.to_thread(self._summarize_log, log, offset, max_lines):
                 return tail
         return f"the database server exited without output; see {next(iter(offsets))}"
 
@@ -124,9 +128,17 @@ class DatabaseServer:
         tail = await self.log_tail()
         return lead_with(await asyncio.to_thread(self._find_decisive_line), tail, tail)
 
+    def _acting_as_user(self) -> AbstractContextManager[None]:
+        return user_paths.acting_as(self.started_as or self.user or user_paths.find_owner(self.data))
+
+    def _summarize_log(self, log: Path, offset: int, max_lines: int | None) -> str:
+        with suppress(OSError), self._acting_as_user():
+            return summarize_log(log, offset, max_lines)
+        return ""
+
     def _find_decisive_line(self) -> str:
         for log, offset in self.log_offsets.items():
-            with suppress(OSError), log.open("rb") as file:
+            with suppress(OSError), self._acting_as_user(), user_paths.open_file(log) as file:
                 file.seek(offset)
                 if line := find_decisive_line(file.read(_START_BYTES).decode(errors="replace").split("\n")):
                     return _PREFIX.sub("", line)
@@ -207,22 +219,31 @@ def waits_for_disk(server_processes: Collection[Process]) -> bool:
     return False
 
 
-def make_directory(path: Path, user: str) -> None:
-    """Create a directory owned by `user` if it is missing, for example on a tmpfs after a reboot."""
-    if path.is_dir():
-        return
-    file_labels.make_directories(path, 0o755)
-    if os.geteuid() == 0:
-        account = pwd.getpwnam(user)
-        os.chown(path, account.pw_uid, account.pw_gid)
+def is_stock_directory(path: Path, stock: Collection[Path]) -> bool:
+    """Return whether a path is at or below one of a distribution's own directories, which `stock` lists."""
+    return any(map(Path(os.path.realpath(path)).is_relative_to, stock))
+
+
+def make_directory(path: Path, user: str, stock: Collection[Path] = ()) -> None:
+    """Create a missing directory with the rights of `user`. Raise OSError if those do not suffice.
+
+    The user can choose `path`. Root therefore creates only the distribution's directories in `stock`, which
+    must be directly in a directory of root, and gives them to the user.
+    """
+    for directory in stock:
+        if os.geteuid() == 0 and is_stock_directory(path, [directory]) and not os.path.lexists(directory):
+            account = pwd.getpwnam(user)
+            file_labels.make_directories(directory, 0o755)
+            os.chown(directory, account.pw_uid, account.pw_gid)
+    user_paths.call_as(user, file_labels.make_directories, path, 0o755)
 
 
 def summarize_log(log: Path, offset: int = 0, max_lines: int | None = None) -> str:
     """Return a summary of the end of a log after the byte `offset`, or "" if it is empty or unreadable."""
     try:
-        with log.open("rb") as file:
-            file.seek(max(offset, _size(log) - _LAST_BYTES))
-            return summarize_output(file.read().decode(errors="replace"), max_lines)
+        with user_paths.open_file(log) as file:
+            file.seek(max(offset, file.seek(0, os.SEEK_END) - _LAST_BYTES))
+            return summarize_output(file.read(_LAST_BYTES).decode(errors="replace"), max_lines)
     except OSError:
         return ""
 

@@ -5,14 +5,17 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
+from agent.system import user_paths
 from recovery_kits.contract import DataPath, Run, Same
 from recovery_kits.databases.kit import DatabaseParameters
 from recovery_kits.databases.listeners import tcp_listeners
 from recovery_kits.linux.processes import Process
+from recovery_kits.linux.users import as_user
 from recovery_kits.sdk.output import read_output
 
 MAX_CONFIG_FILES = 1_000
@@ -47,6 +50,35 @@ class ConfigTree:
         return [path for path in self.files if path.exists()]
 
 
+def drop_unreadable(items: Iterable[Same], user: str) -> list[Same]:
+    """Return the items without the files and listings that `user` may not read. Performs blocking disk I/O.
+
+    The user chooses these paths in its settings, and root reads, shows and copies what it compares.
+    """
+
+    def is_allowed(item: Same) -> bool:
+        path = Path(item.name)
+        if item.kind == "listing":
+            return _may_read(path.parent) and all(map(_may_read, path.parent.glob(path.name)))
+        return item.kind != "file" or _may_read(path)
+
+    with user_paths.acting_as(user):
+        return list(filter(is_allowed, items))
+
+
+def _may_read(path: Path) -> bool:
+    """Return False if the current thread is denied a file or a directory. A missing one is not denied."""
+    try:
+        if path.is_dir():
+            os.scandir(path).close()
+            (path / "..").lstat()  # This needs the permission to search the directory.
+        else:
+            user_paths.open_file(path).close()
+    except OSError as error:
+        return not isinstance(error, PermissionError)
+    return True
+
+
 async def identity(parameters: DatabaseParameters, read_id: Callable[[Path], str] | None) -> dict[str, str]:
     """Return the values that are equal on two nodes only if both would start the same database.
 
@@ -57,9 +89,17 @@ async def identity(parameters: DatabaseParameters, read_id: Callable[[Path], str
     values = {f"the parameter `{name}`": str(getattr(parameters, name) or "unset") for name in names}
     if parameters.unit:
         values["the parameter `unit`"] = parameters.unit
-    if read_id and (database_id := await asyncio.to_thread(read_id, parameters.data)):
+    if read_id and (database_id := await asyncio.to_thread(_read_id_as_user, parameters, read_id)):
         values[f"the ID of the database in {parameters.data}"] = database_id
     return values
+
+
+def _read_id_as_user(parameters: DatabaseParameters, read_id: Callable[[Path], str]) -> str:
+    try:
+        user = parameters.user or user_paths.find_owner(parameters.data)
+        return user_paths.call_as(user, read_id, parameters.data)
+    except FileNotFoundError:
+        return ""
 
 
 async def listeners(server_processes: Iterable[Process]) -> list[tuple[str, int]]:
@@ -68,10 +108,13 @@ async def listeners(server_processes: Iterable[Process]) -> list[tuple[str, int]
     return sorted({(str(address), port) for endpoints in found for address, port in endpoints})
 
 
-def read_config_tree(roots: Iterable[Path], parse: Callable[[str, Path], Iterable[Include]]) -> ConfigTree:
+def read_config_tree(
+    roots: Iterable[Path], parse: Callable[[str, Path], Iterable[Include]], user: str
+) -> ConfigTree:
     """Follow the include directives of configuration files. Performs blocking disk I/O and may raise OSError.
 
-    `parse` returns the directives in a text, given the directory of the file that contains it.
+    `parse` returns the directives in a text, given the directory of the file that contains it. A file or
+    directory that `user` may not read is listed, but not opened.
     """
     tree, pending = ConfigTree(), [Include(root) for root in roots]
     while pending:
@@ -79,29 +122,40 @@ def read_config_tree(roots: Iterable[Path], parse: Callable[[str, Path], Iterabl
         path = Path(os.path.normpath(include.path))
         if include.pattern and path / include.pattern not in tree.listings:
             tree.listings.append(path / include.pattern)
-            pending += map(Include, sorted(path.glob(include.pattern)))
+            with suppress(PermissionError), user_paths.acting_as(user):
+                pending += map(Include, sorted(path.glob(include.pattern)))
         elif not include.pattern and path not in tree.files:
             if len(tree.files) == MAX_CONFIG_FILES:
                 raise OSError(f"the configuration includes more than {MAX_CONFIG_FILES} files")
             tree.files.append(path)
-            pending += parse(path.read_text(errors="replace"), path.parent) if path.is_file() else ()
+            with suppress(PermissionError), user_paths.acting_as(user):
+                pending += parse(user_paths.read_text(path), path.parent) if path.is_file() else ()
     return tree
 
 
-async def find_files(run: Run, directories: Iterable[Path], *condition: str) -> list[Path]:
-    """Return the entries below the directories that meet a find(1) condition.
+async def find_files(run: Run, user: str, directories: Iterable[Path], *condition: str) -> list[Path]:
+    """Return the entries below the directories that `user` can list, and that meet a find(1) condition.
 
     A subprocess reads the directories, because they may be very large. May raise CommandFailed or OSError.
     """
-    roots = await asyncio.to_thread(lambda: [str(path) for path in directories if path.is_dir()])
+    roots = await asyncio.to_thread(
+        user_paths.call_as,
+        user,
+        lambda: [str(path) for path in directories if _may_read(path) and path.is_dir()],
+    )
     if not roots:
         return []
-    options = ("-ignore_readdir_race", "-mindepth", "1", "-name", "lost+found", "-prune", "-o")
-    output = await read_output(run, "find", "-H", *roots, *options, *condition, "-print")
+    closed = ("-name", "lost+found", "-o", "-type", "d", "!", "(", "-readable", "-executable", ")")
+    options = ("-ignore_readdir_race", "-mindepth", "1", "(", *closed, ")", "-prune", "-o")
+    output = await read_output(
+        run, *await asyncio.to_thread(as_user, user), "find", "-H", *roots, *options, *condition, "-print"
+    )
     return sorted({Path(line) for line in output.splitlines()})
 
 
-async def with_links(run: Run, paths: Sequence[DataPath], ignored: Collection[Path] = ()) -> list[DataPath]:
+async def with_links(
+    run: Run, user: str, paths: Sequence[DataPath], ignored: Collection[Path] = ()
+) -> list[DataPath]:
     """Return `paths`, followed by the symbolic links in them through which the server reaches further data.
 
     `ignored` lists links that do not lead to data. May raise CommandFailed or OSError.
@@ -109,7 +163,9 @@ async def with_links(run: Run, paths: Sequence[DataPath], ignored: Collection[Pa
     found, searched, pending = list(paths), set[str](), [data.path for data in paths]
     for _ in range(MAX_LINK_DEPTH):
         targets = await asyncio.to_thread(_by_target, pending)
-        links = await find_files(run, [targets[real] for real in targets.keys() - searched], "-type", "l")
+        links = await find_files(
+            run, user, [targets[real] for real in targets.keys() - searched], "-type", "l"
+        )
         searched |= targets.keys()
         known = {*ignored, *(data.path for data in found)}
         pending = [link for link in links if link not in known and link.suffix not in _NOT_DATA]

@@ -6,13 +6,23 @@ systemctl does not wait for the jobs, so that the kit can follow the progress of
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import Collection
 from contextlib import suppress
+from pathlib import Path
 
+from agent.system import start_effects
 from recovery_kits.contract import CommandFailed, Finding
 from recovery_kits.systemd.guarded_unit import GuardedUnit
-from recovery_kits.systemd.unit import QUERY_ERRORS, UnitStatus, describe_output, explain_failure, query_unit
+from recovery_kits.systemd.unit import (
+    QUERY_ERRORS,
+    UnitStatus,
+    describe_output,
+    explain_failure,
+    query_properties,
+    query_unit,
+)
 from recovery_kits.systemd.validation import load_findings
 
 STOP_REQUEST_TIMEOUT_S = 5.0  # If systemd hangs, the kit signals the server itself.
@@ -43,6 +53,20 @@ class ServerUnit(GuardedUnit):
     async def status(self) -> UnitStatus:
         """Return the unit's state."""
         return await query_unit(self._tools.run, self.name)
+
+    async def drop_created(self, directories: Collection[Path]) -> list[Path]:
+        """Return the directories that the unit does not create. May raise CommandFailed or OSError."""
+        properties = await query_properties(self._tools.run, self.name, start_effects.PROPERTIES)
+
+        def drop() -> list[Path]:
+            start = start_effects.StartEffects.of_unit(properties)
+            return [
+                path
+                for path in directories
+                if not any(map(start.creates_itself, (str(path), os.path.realpath(path))))
+            ]
+
+        return await asyncio.to_thread(drop)
 
     async def request_start(self) -> None:
         """Queue a start. The server is not running, so first kill whatever the unit still contains."""

@@ -7,9 +7,11 @@ import json
 import re
 import socket
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from agent.system import user_paths
 from agent.system.package_hints import install_hint
 from recovery_kits.contract import Run, Same
 from recovery_kits.databases.kit import (
@@ -132,7 +134,7 @@ def persisted_settings(data: Path) -> dict[str, str]:
     """
     path = data / "mysqld-auto.cnf"
     try:
-        sections = json.loads(path.read_bytes() or b"{}")
+        sections = json.loads(user_paths.read_bytes(path) or b"{}")
     except FileNotFoundError:
         return {}
     except ValueError as error:
@@ -159,7 +161,10 @@ def series(version: str) -> tuple[int, ...]:
 
 def data_version(data: Path) -> str:
     """Return the MariaDB version that created or last upgraded a data directory, or "" if unknown."""
-    versions = (file.read_text(errors="replace").strip("\0\n") for file in data.glob("m*_upgrade_info"))
+    versions = []
+    for file in data.glob("m*_upgrade_info"):
+        with suppress(PermissionError):  # An upgrade that root has run may have left a private file.
+            versions.append(user_paths.read_text(file).strip("\0\n"))
     return max(versions, key=series, default="")
 
 

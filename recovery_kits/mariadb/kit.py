@@ -13,9 +13,11 @@ import asyncio
 import signal
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import ClassVar
 
+from agent.system import user_paths
 from agent.system.text import shell_word
 from recovery_kits.contract import (
     Check,
@@ -34,7 +36,7 @@ from recovery_kits.databases.kit import (
     MissingPrerequisiteError,
 )
 from recovery_kits.databases.listeners import has_socket, unix_listeners
-from recovery_kits.databases.server import make_directory, work_done
+from recovery_kits.databases.server import work_done
 from recovery_kits.databases.takeover import identity
 from recovery_kits.linux.processes import Process
 from recovery_kits.mariadb import errors, takeover
@@ -52,6 +54,7 @@ from recovery_kits.mariadb.socket_files import file_identity, listener_pid, prep
 from recovery_kits.mariadb.validation import UNSET, findings
 
 CONNECT_TIMEOUT_S = 2  # How long the client waits for the server's greeting.
+_SOCKET_SETTINGS = ("socket", "mysqlx-socket")
 _SYSTEMD_PID = 1  # With socket activation, systemd creates the server's sockets.
 
 
@@ -64,6 +67,7 @@ class MariadbKit(DatabaseKit[MariadbInstallation], VerifiesTakeover):
     program, names = MARIADB.name, MARIADB.servers
     shutdown_signal = signal.SIGTERM
     logs = Path("/var/log/mysql")  # Debian's log directory.
+    stock_directories = (Path("/run/mysqld"), Path("/run/mariadb"))  # RHEL uses the second for MariaDB.
 
     def __init__(self, parameters: DatabaseParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
@@ -90,9 +94,10 @@ class MariadbKit(DatabaseKit[MariadbInstallation], VerifiesTakeover):
             installed = await asyncio.to_thread(self._find_installation)
         except MissingPrerequisiteError as missing:
             raise self.error("takeover-needs", missing.problem) from missing
-        return await takeover.takeover_needs(
+        needs = await takeover.takeover_needs(
             self.tools.run, self.parameters, installed, self.server.main_processes()
         )
+        return replace(needs, directories=await self.needed_directories() or ())
 
     async def standby_identity(self) -> Mapping[str, str]:
         """Return the identity of the database that this node would start."""
@@ -107,8 +112,15 @@ class MariadbKit(DatabaseKit[MariadbInstallation], VerifiesTakeover):
     async def _prepare_start(self, installed: MariadbInstallation) -> None:
         data, settings = self.parameters.data, await installed.settings(self.tools.run)
         await asyncio.to_thread(require_same_product, data, settings)
-        await asyncio.to_thread(_prepare_runtime_files, data, settings, installed.user)
+        files = _find_runtime_files(data, settings)
+        await self._make_directories(installed, _find_directories(files))
+        for name in files.keys() & _SOCKET_SETTINGS:
+            await asyncio.to_thread(prepare_socket, files[name], installed.user)
         self._socket = settings.get("socket", "")
+
+    async def _list_directories(self, installed: MariadbInstallation) -> Mapping[Path, str]:
+        settings = await installed.settings(self.tools.run)
+        return _find_directories(_find_runtime_files(self.parameters.data, settings))
 
     async def _start(self, installed: MariadbInstallation) -> None:
         error_log = await installed.error_log(self.tools.run)
@@ -127,7 +139,9 @@ class MariadbKit(DatabaseKit[MariadbInstallation], VerifiesTakeover):
             return None
         path = self.parameters.data / self._socket
         try:
-            is_reachable = await asyncio.to_thread(self._leads_to_server, path)
+            is_reachable = await asyncio.to_thread(
+                user_paths.call_as, installed.user, self._leads_to_server, path
+            )
         except BlockingIOError:
             return None
         if not is_reachable:
@@ -195,21 +209,27 @@ class MariadbKit(DatabaseKit[MariadbInstallation], VerifiesTakeover):
         return await self.server.log_tail(max_lines=1)
 
     async def _config_findings(self, installed: MariadbInstallation) -> list[Finding]:
-        persisted = await asyncio.to_thread(persisted_settings, self.parameters.data)
+        persisted = await asyncio.to_thread(
+            user_paths.call_as, installed.user, persisted_settings, self.parameters.data
+        )
         settings = {**await installed.settings(self.tools.run), **persisted}
         await asyncio.to_thread(require_same_product, self.parameters.data, settings)
         unsafe = await asyncio.to_thread(lambda: list(findings(self.parameters.data, settings)))
-        version_of_data = await asyncio.to_thread(data_version, self.parameters.data)
+        version_of_data = await asyncio.to_thread(
+            user_paths.call_as, installed.user, data_version, self.parameters.data
+        )
         return [*unsafe, *_version_findings(version_of_data, settings.get("version", ""))]
 
 
-def _prepare_runtime_files(data: Path, settings: Mapping[str, str], user: str) -> None:
-    """Prepare the paths of the server's sockets and PID file, which are usually on a tmpfs."""
-    for name in ("socket", "mysqlx-socket"):
-        if settings.get(name, UNSET) != UNSET:
-            prepare_socket(data / settings[name], user)
-    if settings.get("pid-file", UNSET) != UNSET:
-        make_directory((data / settings["pid-file"]).parent, user)
+def _find_runtime_files(data: Path, settings: Mapping[str, str]) -> dict[str, Path]:
+    """Return the paths of the server's sockets and PID file by setting. They are usually on a tmpfs."""
+    names = (*_SOCKET_SETTINGS, "pid-file")
+    return {name: data / settings[name] for name in names if settings.get(name, UNSET) != UNSET}
+
+
+def _find_directories(files: Mapping[str, Path]) -> dict[Path, str]:
+    """Return the directory of each runtime file, with the first setting that needs it."""
+    return {path.parent: name for name, path in reversed(list(files.items()))}
 
 
 def _version_findings(version_of_data: str, version_of_server: str) -> list[Finding]:

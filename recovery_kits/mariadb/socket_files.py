@@ -7,7 +7,7 @@ import struct
 from contextlib import suppress
 from pathlib import Path
 
-from recovery_kits.databases.server import make_directory
+from agent.system import user_paths
 
 _CREDENTIALS = struct.Struct("=iII")  # struct ucred: the PID, UID and GID.
 
@@ -35,11 +35,11 @@ def file_identity(path: Path) -> tuple[int, int] | None:
 
 
 def prepare_socket(path: Path, user: str) -> None:
-    """Create the directory of a socket, and delete MySQL's lock file unless a server listens on the socket.
+    """Delete MySQL's lock file as `user`, unless a server listens on the socket.
 
     MySQL does not start if the lock file is empty or names any running process, as it may after a crash.
     """
-    make_directory(path.parent, user)
     lock = path.with_name(f"{path.name}.lock")
-    if lock.exists() and listener_pid(path) is None:
-        lock.unlink(missing_ok=True)
+    with suppress(PermissionError), user_paths.acting_as(user):  # The server reports a lock of another user.
+        if lock.exists() and listener_pid(path) is None:
+            lock.unlink(missing_ok=True)

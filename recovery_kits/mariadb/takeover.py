@@ -12,12 +12,13 @@ import uuid
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 
-from agent.system import procfs
+from agent.system import procfs, user_paths
 from agent.system.text import is_nameable
 from recovery_kits.contract import DataPath, NeededFile, Run, Same, TakeoverNeeds
 from recovery_kits.databases.kit import DatabaseParameters
 from recovery_kits.databases.takeover import (
     Include,
+    drop_unreadable,
     find_files,
     identity,
     listeners,
@@ -59,9 +60,9 @@ _PLUGIN_OPTION = re.compile(r"--(?:loose[-_])?(?:early[-_])?plugin[-_]load(?:[-_
 def database_id(data: Path) -> str:
     """Return the UUID that the server assigned to a data directory, or "" if this node does not have it."""
     if (auto := data / "auto.cnf").exists():  # MySQL
-        return auto.read_text(errors="replace").partition("server-uuid=")[2].strip()
+        return user_paths.read_text(auto).partition("server-uuid=")[2].strip()
     if (control := data / "aria_log_control").exists():  # MariaDB
-        return str(uuid.UUID(bytes=control.read_bytes()[4:20].ljust(16)))
+        return str(uuid.UUID(bytes=user_paths.read_bytes(control, 20)[4:].ljust(16)))
     return ""
 
 
@@ -78,10 +79,12 @@ async def data_paths(run: Run, data: Path, installed: MariadbInstallation) -> li
         paths.append(DataPath(home / entry.partition(":")[0], "the InnoDB system tablespace"))
     for entry in _split(values.get("innodb-directories", "")):
         paths.append(DataPath(data / entry, "the InnoDB tablespace directory"))
-    paths = await with_links(run, paths)
+    paths = await with_links(run, installed.user, paths)
     # MariaDB records the location of a table that was created with DATA DIRECTORY in an .isl file.
-    pointers = await find_files(run, [data], "-name", "*.isl")
-    tables = await asyncio.to_thread(lambda: [file.read_text(errors="replace").strip() for file in pointers])
+    pointers = await find_files(run, installed.user, [data], "-name", "*.isl")
+    tables = await asyncio.to_thread(
+        user_paths.call_as, installed.user, lambda: [user_paths.read_text(file).strip() for file in pointers]
+    )
     return [*paths, *(DataPath(data / table, "the table file") for table in tables)]
 
 
@@ -99,7 +102,7 @@ async def takeover_needs(
         run, *await asyncio.to_thread(as_user, user), installed.command[0], *defaults, "--print-defaults"
     )
     configs = [installed.config] if installed.config else [*_SYSTEM_CONFIGS, Path(installed.home, ".my.cnf")]
-    tree = await asyncio.to_thread(read_config_tree, configs, parse_includes)
+    tree = await asyncio.to_thread(read_config_tree, configs, parse_includes, user)
     loaded = await asyncio.to_thread(lambda: dict(_plugins(data / values["plugin-dir"], options, pids)))
     loaded |= {data / values[name]: name for name in _SAME_FILES if name in values}
     readable = dict.fromkeys(await asyncio.to_thread(tree.existing), "the configuration") | loaded
@@ -119,7 +122,7 @@ async def takeover_needs(
     ]
     same = [*tree.items(), *(Same("file", str(path)) for path in loaded)]
     return TakeoverNeeds(
-        same=same,
+        same=await asyncio.to_thread(drop_unreadable, same, user),
         files=files,
         listeners=await listeners(main),
         identity=await identity(parameters, database_id),
@@ -160,7 +163,8 @@ def _written_directories(data: Path, values: Mapping[str, str]) -> Iterator[tupl
 
 async def _settings(run: Run, data: Path, installed: MariadbInstallation) -> dict[str, str]:
     """Return the settings with which a new server would start, omitting those that have no value."""
-    settings = {**await installed.settings(run), **await asyncio.to_thread(persisted_settings, data)}
+    persisted = await asyncio.to_thread(user_paths.call_as, installed.user, persisted_settings, data)
+    settings = {**await installed.settings(run), **persisted}
     return {name: value for name, value in settings.items() if value not in _UNSET}
 
 

@@ -6,6 +6,7 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
+from agent.system import user_paths
 from agent.system.package_hints import install_hint
 from recovery_kits.contract import Same
 from recovery_kits.databases.kit import Installation, MissingPrerequisiteError, server_user
@@ -16,6 +17,8 @@ PROGRAM_DIRS = (
     "/usr/bin",
 )  # The directories used by Debian, the PGDG RPMs and Amazon Linux.
 CONFIGS = Path("/etc/postgresql")  # Debian stores configurations here, by version and cluster name.
+_VERSION = re.compile(r"[0-9]+(\.[0-9]+)?")
+_MAX_VERSION_BYTES = 64
 _DATA = re.compile(r"^\s*data_directory\s*=?\s*'([^']*)'", re.MULTILINE)
 
 
@@ -46,12 +49,15 @@ def find_installation(
     Raise `MissingPrerequisiteError` if the data, user, executables or configuration file are missing.
     """
     try:
-        version = (data / "PG_VERSION").read_text().strip()
         account = server_user(data, user)
+        with user_paths.acting_as(account.pw_name):
+            version = user_paths.read_text(data / "PG_VERSION", _MAX_VERSION_BYTES).strip()
     except OSError as error:
         raise MissingPrerequisiteError(
             f"{data} is not a PostgreSQL data directory: {error.strerror}", "correct `data`"
         ) from error
+    if not _VERSION.fullmatch(version):  # The version becomes a part of paths.
+        raise MissingPrerequisiteError(f"{data}/PG_VERSION does not contain a version", "correct `data`")
     candidates = [programs] if programs else [Path(directory.format(version)) for directory in PROGRAM_DIRS]
     bin_dir = next((directory for directory in candidates if (directory / "postgres").exists()), None)
     if bin_dir is None:
@@ -87,7 +93,7 @@ def _config(data: Path, version: str) -> Path:
 def debian_config(data: Path, version: str) -> Path | None:
     """Return the postgresql.conf in /etc/postgresql that Debian's tools would use for `data`, or None."""
     for path in sorted((CONFIGS / version).glob("*/postgresql.conf")):
-        match = _DATA.search(path.read_text(errors="replace"))
+        match = _DATA.search(user_paths.read_text(path))
         if match is not None and Path(match[1]) == data:
             return path
     return None

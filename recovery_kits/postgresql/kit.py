@@ -17,9 +17,10 @@ import sys
 import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
+from agent.system import user_paths
 from recovery_kits.contract import (
     Check,
     CommandFailed,
@@ -31,7 +32,7 @@ from recovery_kits.contract import (
 )
 from recovery_kits.databases.kit import DatabaseKit, DatabaseParameters, MissingPrerequisiteError
 from recovery_kits.databases.listeners import Address
-from recovery_kits.databases.server import make_directory, summarize_output, work_done
+from recovery_kits.databases.server import summarize_output, work_done
 from recovery_kits.databases.takeover import identity
 from recovery_kits.linux.processes import PYTHON_FLAGS, Process
 from recovery_kits.linux.users import as_user
@@ -44,12 +45,15 @@ from recovery_kits.sdk.output import read_output
 IMMEDIATE_SHUTDOWN_TIMEOUT_S = 5.0  # The timeout for an immediate shutdown, which skips the checkpoint.
 LOCK_WRITE_GRACE_S = 1.0  # How long another server may take to fill a socket lock file that it just created.
 TITLE = "postgres: "
+_MAX_LOCK_BYTES = 16_384  # A lock file, such as postmaster.pid, holds two paths and a few numbers.
 _CLIENT_TITLE = re.compile(r" (\[local\]|\S+\(\d+\))( |$)")  # The client's address in a session's title.
 _LOGGER_TITLE = re.compile(r": logger *$")
 _CONNECTION_FAILED = 2  # The exit status of psql if it cannot connect or loses the connection.
 # The versions that need `stats_temp_directory`, which Debian places under /run. If the directory is missing,
 # the server starts but collects no statistics, so autovacuum does nothing.
 _VERSIONS_WITH_STATS_DIR = ("12", "13", "14")
+_STATS_SETTING = "stats_temp_directory"
+_SOCKET_SETTING = "unix_socket_directories"
 
 
 @dataclass(frozen=True)
@@ -70,6 +74,7 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation], VerifiesTakeover):
     names = ("postgres", "postmaster")  # Up to version 15, the RPMs' units start it as postmaster.
     shutdown_signal = signal.SIGINT  # PostgreSQL calls this a fast shutdown.
     logs = Path("/var/log/postgresql")  # Debian's log directory, whose files Debian also rotates.
+    stock_directories = (Path("/run/postgresql"),)
 
     def __init__(self, parameters: DatabaseParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
@@ -86,23 +91,27 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation], VerifiesTakeover):
 
     async def takeover_needs(self) -> TakeoverNeeds:
         """Return what the running server loads from this host, and the identity of its database."""
-        postmaster = await asyncio.to_thread(
-            _read_pid_file, self.parameters.data, await self.server.processes()
-        )
-        if postmaster is None:
-            raise self.error("takeover-needs", "PostgreSQL is not running on the owner")
-        connection = ("-h", postmaster.host, "-p", postmaster.port)
+        not_running = self.error("takeover-needs", "PostgreSQL is not running on the owner")
+        if not await self.server.processes():
+            raise not_running
         try:
             installed = await asyncio.to_thread(self._find_installation)
         except MissingPrerequisiteError as missing:
             raise self.error("takeover-needs", missing.problem) from missing
-        return await takeover.takeover_needs(
+        postmaster = await asyncio.to_thread(
+            _read_pid_file, self.parameters.data, installed.user, self.server.last_scan
+        )
+        if postmaster is None:
+            raise not_running
+        connection = ("-h", postmaster.host, "-p", postmaster.port)
+        needs = await takeover.takeover_needs(
             self.tools.run,
             self.parameters,
             installed,
             connection=connection,
             main=self.server.main_processes(),
         )
+        return replace(needs, directories=await self.needed_directories() or ())
 
     async def standby_identity(self) -> Mapping[str, str]:
         """Return the identity of the database that this node would start."""
@@ -125,20 +134,28 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation], VerifiesTakeover):
                 "of another server. Delete standby.signal in "
                 "its data directory.",
             )
-        await asyncio.to_thread((data / "postmaster.pid").unlink, missing_ok=True)
-        show_setting = (*await asyncio.to_thread(as_user, installed.user), *self._command(installed), "-C")
-        directories = await read_output(
-            self.tools.run, *show_setting, "unix_socket_directories", env=installed.environment
-        )
-        for directory in directories.split(","):
-            if directory.strip().startswith("/"):
-                await asyncio.to_thread(_prepare_socket_dir, Path(directory.strip()), data, installed.user)
-        if installed.version in _VERSIONS_WITH_STATS_DIR:
-            directory = await read_output(
-                self.tools.run, *show_setting, "stats_temp_directory", env=installed.environment
-            )
-            await asyncio.to_thread(make_directory, data / directory.strip(), installed.user)
+        pid_file = data / "postmaster.pid"
+        await asyncio.to_thread(user_paths.call_as, installed.user, pid_file.unlink, missing_ok=True)
+        directories = await self._list_directories(installed)
+        await self._make_directories(installed, directories)
+        for directory, setting in directories.items():
+            if setting == _SOCKET_SETTING:
+                await asyncio.to_thread(
+                    user_paths.call_as, installed.user, _delete_stale_locks, directory, data
+                )
         self._addresses.note_start()
+
+    async def _list_directories(self, installed: PostgresqlInstallation) -> Mapping[Path, str]:
+        command = (*await asyncio.to_thread(as_user, installed.user), *self._command(installed), "-C")
+
+        async def show(setting: str) -> str:
+            return (await read_output(self.tools.run, *command, setting, env=installed.environment)).strip()
+
+        names = (name.strip() for name in (await show(_SOCKET_SETTING)).split(","))
+        directories = {Path(name): _SOCKET_SETTING for name in names if name.startswith("/")}
+        if installed.version in _VERSIONS_WITH_STATS_DIR:
+            directories.setdefault(self.parameters.data / await show(_STATS_SETTING), _STATS_SETTING)
+        return directories
 
     async def _start(self, installed: PostgresqlInstallation) -> None:
         command = self._command(installed)
@@ -191,7 +208,9 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation], VerifiesTakeover):
 
     async def _psql(self, installed: PostgresqlInstallation, query: str) -> str | Check | None:
         """Return the output of `query`, or the health that its failure implies (see `errors.classify`)."""
-        postmaster = await asyncio.to_thread(_read_pid_file, self.parameters.data, self.server.last_scan)
+        postmaster = await asyncio.to_thread(
+            _read_pid_file, self.parameters.data, installed.user, self.server.last_scan
+        )
         if postmaster is None or postmaster.status not in {"ready", "standby"}:
             return None
         connection = ("-h", postmaster.host, "-p", postmaster.port, "-U", installed.user, "-d", "postgres")
@@ -226,18 +245,20 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation], VerifiesTakeover):
         return await findings(self.tools.run, self.parameters.data, installed, is_guarded=bool(self._unit))
 
 
-def _prepare_socket_dir(socket_dir: Path, data: Path, user: str) -> None:
-    """Create a socket directory, and delete the lock files that a killed server on `data` left in it.
+def _delete_stale_locks(socket_dir: Path, data: Path) -> None:
+    """Delete the lock files that a killed server on `data` left in a socket directory.
 
     A lock file that stays empty is also deleted. It comes from a server that was killed while creating the
     file, and it would prevent any server from starting.
     """
-    make_directory(socket_dir, user)
     for lock in socket_dir.glob(".s.PGSQL.*.lock"):
-        with suppress(FileNotFoundError):  # The lock belonged to another server, which has exited.
+        # The lock belongs to another server, which has exited or runs as another user.
+        with suppress(FileNotFoundError, PermissionError):
             if not lock.stat().st_size:
                 time.sleep(LOCK_WRITE_GRACE_S)
-            if not (lines := lock.read_text().splitlines()) or lines[1:2] == [str(data)]:
+            if not (lines := user_paths.read_text(lock, _MAX_LOCK_BYTES).splitlines()) or lines[1:2] == [
+                str(data)
+            ]:
                 lock.unlink()
 
 
@@ -260,13 +281,14 @@ def _title(process: Process) -> str:
     return process.argv[0] if process.argv and process.argv[0].startswith(TITLE) else ""
 
 
-def _read_pid_file(data: Path, server_processes: Collection[Process]) -> PostmasterInfo | None:
+def _read_pid_file(data: Path, user: str, server_processes: Collection[Process]) -> PostmasterInfo | None:
     """Parse postmaster.pid.
 
     Return None if it is missing or incomplete, or names none of `server_processes`.
     """
     try:
-        lines = (data / "postmaster.pid").read_text().splitlines()
+        with user_paths.acting_as(user):
+            lines = user_paths.read_text(data / "postmaster.pid", _MAX_LOCK_BYTES).splitlines()
         if len(lines) < 8 or int(lines[0]) not in [process.pid for process in server_processes]:
             return None
     except (OSError, ValueError):

@@ -57,7 +57,11 @@ def _log_in(host: str, port: str, user: str) -> str:
     # `peer` authentication uses the effective UID. It changes only now, because the user may not be allowed
     # to read the interpreter's files.
     if host.startswith(("/", "@")):
-        os.seteuid(pwd.getpwnam(user).pw_uid)
+        account = pwd.getpwnam(user)
+        if account.pw_uid != os.geteuid():  # The user chooses the socket, so root's groups must not apply.
+            os.initgroups(user, account.pw_gid)
+            os.setegid(account.pw_gid)
+            os.seteuid(account.pw_uid)
     body = b"user\0%s\0database\0postgres\0\0" % os.fsencode(user)
     try:
         with _connect(host, port) as connection, connection.makefile("rb") as stream:

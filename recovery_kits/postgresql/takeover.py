@@ -14,9 +14,17 @@ from dataclasses import replace
 from pathlib import Path
 
 from agent.decoding import decode_json
+from agent.system import user_paths
 from recovery_kits.contract import DataPath, NeededFile, Run, Same, TakeoverNeeds
 from recovery_kits.databases.kit import DatabaseParameters
-from recovery_kits.databases.takeover import Include, identity, listeners, read_config_tree, with_links
+from recovery_kits.databases.takeover import (
+    Include,
+    drop_unreadable,
+    identity,
+    listeners,
+    read_config_tree,
+    with_links,
+)
 from recovery_kits.linux.processes import Process
 from recovery_kits.linux.users import as_user
 from recovery_kits.postgresql.installation import PostgresqlInstallation
@@ -65,7 +73,7 @@ UNION ALL SELECT json_build_array('library', probin) FROM pg_proc
 def system_identifier(data: Path) -> str:
     """Return the number that initdb assigned to a data directory, or "" if this node does not have it."""
     try:
-        with (data / "global/pg_control").open("rb") as control:
+        with user_paths.open_file(data / "global/pg_control") as control:
             return str(int.from_bytes(control.read(8), sys.byteorder))
     except FileNotFoundError:
         return ""
@@ -74,14 +82,18 @@ def system_identifier(data: Path) -> str:
 async def data_paths(run: Run, data: Path, installed: PostgresqlInstallation) -> list[DataPath]:
     """Return the data directory, the WAL, the tablespaces and all other symbolic links to data."""
     logs = data / await read_setting(run, data, installed, "log_directory")
-    tree = await asyncio.to_thread(read_config_tree, [installed.config], parse_includes)
-    tablespaces = await asyncio.to_thread(lambda: sorted((data / "pg_tblspc").iterdir()))
+    tree = await asyncio.to_thread(read_config_tree, [installed.config], parse_includes, installed.user)
+    tablespaces = await asyncio.to_thread(
+        user_paths.call_as, installed.user, lambda: sorted((data / "pg_tblspc").iterdir())
+    )
     paths = [
         DataPath(data, "the data directory"),
         DataPath(data / "pg_wal", "the WAL directory"),
         *(DataPath(link, "the tablespace") for link in tablespaces),
     ]
-    return await with_links(run, paths, [logs, *tree.files, *(listing.parent for listing in tree.listings)])
+    return await with_links(
+        run, installed.user, paths, [logs, *tree.files, *(listing.parent for listing in tree.listings)]
+    )
 
 
 async def takeover_needs(
@@ -152,7 +164,7 @@ def _needs(
 ) -> TakeoverNeeds:
     roots = [installed.config, data / "postgresql.auto.conf"]
     tree = read_config_tree(
-        [*roots, data / settings["hba_file"], data / settings["ident_file"]], parse_includes
+        [*roots, data / settings["hba_file"], data / settings["ident_file"]], parse_includes, installed.user
     )
     loaded = dict(_loaded_files(data, settings, catalog))
     loaded |= {
@@ -177,7 +189,7 @@ def _needs(
         *(Same("file", str(path)) for path in loaded),
         *(Same("locale", name) for name in sorted(locales)),
     ]
-    return TakeoverNeeds(same=same, files=files)
+    return TakeoverNeeds(same=drop_unreadable(same, installed.user), files=files)
 
 
 def _loaded_files(

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 
+from agent.system import user_paths
 from agent.system.text import shell_word
 from recovery_kits.contract import CommandFailed, Finding, Run
 from recovery_kits.linux.users import as_user
@@ -72,7 +73,7 @@ def _autostart_findings(data: Path, version: str) -> Iterator[Finding]:
     config = debian_config(data, version)
     if config is None or not (start := config.with_name("start.conf")).exists():
         return
-    lines = [line.partition("#")[0].strip() for line in start.read_text(errors="replace").splitlines()]
+    lines = [line.partition("#")[0].strip() for line in user_paths.read_text(start).splitlines()]
     if "auto" in lines:
         problem = f"Debian starts the PostgreSQL cluster {version} {start.parent.name} automatically at boot"
         yield Finding(problem, f"change auto to manual in {start}", code="starts-at-boot")

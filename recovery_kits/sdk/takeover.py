@@ -49,11 +49,21 @@ class NeededFile:
 
 
 @dataclass(frozen=True, kw_only=True)
+class NeededDirectory:
+    """A directory without which the application cannot start, and which the kit creates only as `user`."""
+
+    path: str  # absolute
+    why: str  # what refers to it, such as "unix_socket_directories"
+    user: str
+
+
+@dataclass(frozen=True, kw_only=True)
 class TakeoverNeeds:
     """The requirements that a standby must meet to run the application as it runs on the owner."""
 
     same: Sequence[Same] = ()
     files: Sequence[NeededFile] = ()
+    directories: Sequence[NeededDirectory] = ()
     # The IP address and port of each listening TCP socket. No other process on a standby may occupy them.
     listeners: Sequence[tuple[str, int]] = ()
     # Values that `VerifiesTakeover.standby_identity` must reproduce, by a name such as "the image ID".

@@ -17,6 +17,7 @@ class Traces(NamedTuple):
     out_of_memory: str = ""  # The unit or container whose latest run was killed for lack of memory.
     killed: str = ""  # The unit whose main process has received SIGKILL.
     exited_pids: tuple[int, ...] = ()  # The main processes of the units that have failed.
+    user: str = ""  # The user as which `files` are read. Set it if the application can choose their paths.
 
 
 class LeavesTraces(ABC):

@@ -23,6 +23,7 @@ from agent.runtime.comparison.scope import Scope
 from agent.runtime.essentials import accounts, code, credentials, owner, units
 from agent.runtime.essentials.faults import Fault, FileUse, Permissions, find_occupants
 from agent.runtime.essentials.standby import EssentialsCheck
+from agent.system import start_effects
 from agent.system.blocking import DiskRunner
 from agent.system.programs import find_program
 from recovery_kits.contract import Finding
@@ -289,7 +290,7 @@ def test_document_root_is_code_although_it_was_not_observed(tmp_path, monkeypatc
     ],
 )
 def test_directory_that_a_command_may_create_is_not_needed(commands, directory, expected):
-    assert units._may_create(commands, directory) == expected
+    assert start_effects._may_create(commands, directory) == expected
 
 
 def test_library_that_is_younger_than_the_unit_is_not_needed():

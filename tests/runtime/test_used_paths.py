@@ -25,10 +25,11 @@ from agent.runtime.essentials import holdings, observations, used_owner, used_st
 from agent.runtime.essentials.code import CodeTree
 from agent.runtime.essentials.faults import Permissions
 from agent.runtime.essentials.observations import Observation, load_observation
-from agent.runtime.essentials.units import StartEffects, UnitNeeds
+from agent.runtime.essentials.units import UnitNeeds
 from agent.runtime.readiness_findings import sort_findings
 from agent.services.hosts.system import run_async
 from agent.system.blocking import DiskRunner
+from agent.system.start_effects import StartEffects
 from recovery_kits.contract import Finding
 from tests.support.waiting import on_loop
 

@@ -20,6 +20,7 @@ from agent.api.reports.balancers import BALANCERS
 from agent.api.views.upgrade_plan import parse_release
 from agent.aws.metadata import DISABLED_VARIABLE
 from agent.cli.common.config_file import AGENT_TIMEOUT_S
+from agent.cli.common.database_directories import find_uncreated_directories
 from agent.config.model import Config
 from agent.core.model import Resource
 from agent.doctor.checks import uses_aws
@@ -296,6 +297,7 @@ def _repaired_replicas(config: Config) -> Iterator[Finding]:
 _V4, _V5 = (0, 4, 0), (0, 5, 0)
 _V6 = (0, 6, 0)
 _V7 = (0, 7, 0)
+_V8 = (0, 8, 0)
 _OUTSIDE = Undetectable("the cluster does not know the programs that call it")
 
 REQUIRED_ACTIONS = (
@@ -354,5 +356,10 @@ REQUIRED_ACTIONS = (
         _repaired_replicas,
         is_due_afterwards=True,
         is_advice=True,
+    ),
+    RequiredAction(
+        _V8,
+        "A database whose socket, PID file or statistics are in a directory that its user cannot create",
+        find_uncreated_directories,
     ),
 )

@@ -12,8 +12,9 @@ from typing import NamedTuple
 from agent.runtime.comparison.discovery import MAX_PROCESSES
 from agent.runtime.comparison.usage import is_archive
 from agent.runtime.essentials.observations import find_archive, is_scratch
-from agent.runtime.essentials.units import StartEffects, shares_root
+from agent.runtime.essentials.units import shares_root
 from agent.system import procfs
+from agent.system.start_effects import StartEffects
 from agent.system.text import is_nameable
 from agent.system.unit_properties import Properties, has_own_root
 from recovery_kits.linux.sockets import socket_inodes

@@ -5,10 +5,9 @@ from __future__ import annotations
 import os
 import pwd
 import re
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
 
 import msgspec
 
@@ -16,10 +15,10 @@ from agent.executor.data_placement import is_on_system_disk
 from agent.runtime.comparison.discovery import MAX_PROCESSES
 from agent.runtime.comparison.scope import Scope
 from agent.runtime.comparison.usage import find_loaded_code, find_log_directories
-from agent.system import procfs
+from agent.system import procfs, start_effects
+from agent.system.start_effects import STARTS, StartEffects, list_programs
 from agent.system.text import is_nameable
 from agent.system.unit_properties import (
-    Command,
     Properties,
     has_own_root,
     parse_commands,
@@ -28,14 +27,6 @@ from agent.system.unit_properties import (
 )
 from recovery_kits.linux.sockets import socket_inodes, tcp_listeners
 
-_STARTS = ("ExecStartPre", "ExecStart", "ExecStartPost")
-_CREATED = {
-    "LogsDirectory": "/var/log",
-    "StateDirectory": "/var/lib",
-    "CacheDirectory": "/var/cache",
-    "ConfigurationDirectory": "/etc",
-    "RuntimeDirectory": "/run",
-}
 PROPERTIES = (
     *(
         "FragmentPath",
@@ -47,16 +38,13 @@ PROPERTIES = (
         "RootImage",
     ),
     "EnvironmentFiles",
-    *_STARTS,
-    *_CREATED,
+    *start_effects.PROPERTIES,
 )
 FIRST_EPHEMERAL_PORT = 32_768  # A process may get such a port by chance, and another one at its next start.
-_MAX_SCRIPT_BYTES = 64 * 1024
 DYNAMIC_IDS = range(61_184, 65_520)
 _TEMPORARY = re.compile(r"/(run|tmp|dev|proc|sys|var/(run|tmp|lock))(/.*)?")
 # A process starts without these: the host's own settings load them, or it unpacks them itself.
 _OPTIONAL_LIBRARY = re.compile(r".*/(libnss_|pam_)[^/]*|/var/.*|.*/(\.?cache|te?mp)/.*")
-_CREATES_DIRECTORY = re.compile(r"\b(?:mkdir|install|systemd-tmpfiles)\b[^;\n]*")
 
 
 class Listener(msgspec.Struct, frozen=True):
@@ -86,41 +74,11 @@ class UnitNeeds(msgspec.Struct, frozen=True, kw_only=True):
     images: list[str] = []  # The images of `podman run` that no registry can supply.
 
 
-class StartEffects(NamedTuple):
-    """The directories that systemd creates for a unit, and the text of the unit's commands and scripts."""
-
-    created: tuple[str, ...]  # Each ends with a slash.
-    scripts: str
-
-    @classmethod
-    def of_unit(cls, properties: Properties) -> StartEffects:
-        """Return the effects of a unit's start. This blocks."""
-        commands = parse_commands(properties, *_STARTS)
-        programs = _program_paths(command for command in commands if not command.ignores_errors)
-        created = tuple(
-            f"{top}/{private}{name}/"
-            for key, top in _CREATED.items()
-            for name in split_list(properties[key])
-            for private in ("", "private/")
-        )
-        lines = [f"{command.program} {command.arguments}" for command in commands]
-        return cls(created, "\n".join([*lines, *map(_read_script, programs)]))
-
-    def creates(self, directory: str) -> bool:
-        """Return whether systemd creates a directory, or a command that creates any names it."""
-        return f"{directory}/".startswith(self.created) or _may_create(self.scripts, directory)
-
-    def may_create(self, directory: str) -> bool:
-        """Return whether the start creates a directory, or one whose name is in a variable."""
-        is_parent = any(path.startswith(f"{directory}/") for path in self.created)
-        return is_parent or _may_create_by_variable(self.scripts, directory) or self.creates(directory)
-
-
 def describe_unit(
     tag: str, unit: str, properties: Properties, pids: Sequence[int], *, scope: Scope
 ) -> UnitNeeds:
     """Return the needs of a unit with the processes `pids`. This blocks."""
-    commands = parse_commands(properties, *_STARTS)
+    commands = parse_commands(properties, *STARTS)
     is_on_host = not has_own_root(properties)
     listeners = _find_listeners(pids[:MAX_PROCESSES])
     pids = [pid for pid in pids[:MAX_PROCESSES] if shares_root(pid)]
@@ -131,8 +89,8 @@ def describe_unit(
     def on_host(paths: Collection[str]) -> list[str]:
         return sorted(path for path in set(paths) if is_on_host and _belongs_to_host(path, scope))
 
-    programs = _program_paths(command for command in commands if not command.ignores_errors)
-    main_programs = _program_paths(parse_commands(properties, "ExecStart"))
+    programs = list_programs(command for command in commands if not command.ignores_errors)
+    main_programs = list_programs(parse_commands(properties, "ExecStart"))
     declared = [properties["WorkingDirectory"], *split_list(properties["ReadWritePaths"])]
     start = StartEffects.of_unit(properties)
 
@@ -157,32 +115,6 @@ def describe_unit(
         listeners=listeners,
         images=_find_local_images(properties, start.scripts),
     )
-
-
-def _program_paths(commands: Iterable[Command]) -> list[str]:
-    return [command.program for command in commands if command.program.startswith("/")]
-
-
-def _may_create(scripts: str, directory: str) -> bool:
-    """Return whether a unit's commands may create a directory, or the one in /var/log that contains it."""
-    commands = _CREATES_DIRECTORY.findall(scripts)
-    is_log = directory.startswith("/var/log/")
-    name = str(Path(*Path(directory).parts[:4])) if is_log else directory
-    return bool(commands) and (name in scripts or (is_log and _may_create_by_variable(scripts, name)))
-
-
-def _may_create_by_variable(scripts: str, directory: str) -> bool:
-    """Return whether a command creates a path with a variable, which may expand to `directory`.
-
-    `mkdir` without options creates only the last component of a path, so that component must fit.
-    """
-    for command in _CREATES_DIRECTORY.findall(scripts):
-        program, *words = command.split()
-        creates_parents = program != "mkdir" or any(word.startswith("-") for word in words)
-        names = [Path(word.strip("\"'")).name for word in words if "$" in word]
-        if any(creates_parents or "$" in name or name == Path(directory).name for name in names):
-            return True
-    return False
 
 
 def _find_local_images(properties: Properties, scripts: str) -> list[str]:
@@ -243,13 +175,6 @@ def _list_log_directories() -> list[str]:
     with suppress(OSError), os.scandir("/var/log") as entries:
         return [entry.path for entry in entries if entry.is_dir()]
     return []
-
-
-def _read_script(path: str) -> str:
-    with suppress(OSError), Path(path).open("rb") as file:
-        if file.read(2) == b"#!":
-            return file.read(_MAX_SCRIPT_BYTES).decode(errors="replace")
-    return ""
 
 
 def _find_listeners(pids: Collection[int]) -> list[Listener]:

@@ -145,7 +145,8 @@ class Investigator:
         findings.lines[:0] = self._mask(journal.lines)
 
     async def _read_files(self, subject: Subject, findings: Findings, locations: Sequence[Path]) -> None:
-        lines = await logs.read_files(self._run, locations, subject.period, subject.traces.units)
+        traces = subject.traces
+        lines = await logs.read_files(self._run, locations, subject.period, traces.units, user=traces.user)
         self._add_lines(findings, lines)
 
     async def _read_kernel_log(self, subject: Subject, findings: Findings) -> None:

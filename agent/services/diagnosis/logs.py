@@ -2,12 +2,14 @@
 
 Invariants:
 - Only child processes open the files, so a hung disk blocks no thread, and a cancellation ends the access.
-- No symbolic link to a log is followed, because the application's user controls its log directory.
+- No symbolic link to a log is followed, and a log whose path a user has chosen is read as that user
+  (`agent.system.user_paths`).
 - A line from before the period is never returned.
 """
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
@@ -18,6 +20,7 @@ import msgspec
 
 from agent.decoding import decode_json
 from recovery_kits.contract import CommandFailed
+from recovery_kits.linux.users import as_user
 from recovery_kits.sdk.log_lines import MAX_LINES
 from recovery_kits.sdk.output import read_output
 
@@ -37,6 +40,10 @@ _ENDING = re.compile(r"(Main|Control) process exited, code=(exited|killed|dumped
 _FIRST_OWN_STATUS = 200  # systemd's names for lower exit statuses, such as FAILURE, are only guesses.
 _TIME_OF_DAY = re.compile(r"(?<!\d)(\d\d?):(\d\d):(\d\d)(?![\d:])")
 _NOT_ERROR_LOG = re.compile(r"access|slow|audit|\.(?:\d+|gz|xz|zst)$")
+# Runs dd on the file $2 in the directory $1, unless a replaced directory gives it another inode than $3.
+_READ_SCRIPT = (
+    'cd -P "$1" && [ "$(stat -c %d:%i -- "$2")" = "$3" ] && name=$2 && shift 3 && exec dd if="./$name" "$@"'
+)
 _DAY_S = 86_400
 _ZONE_STEP_S = 900  # Every time zone's offset is a multiple of this.
 _WRITE_DELAY_S = 2  # The tolerated difference between a line's timestamp and the time of its write.
@@ -140,17 +147,24 @@ def list_log_locations(units: Sequence[str]) -> list[Path]:
     return [LOG_ROOT / f"{name}{suffix}" for name in names for suffix in ("", ".log")]
 
 
-async def read_files(run: Run, locations: Sequence[Path], period: Period, units: Sequence[str]) -> list[str]:
+async def read_files(
+    run: Run, locations: Sequence[Path], period: Period, units: Sequence[str], *, user: str = ""
+) -> list[str]:
     """Return the lines of the period from the log files at or directly in `locations`.
 
-    If some files are named after the instance of a unit, the others belong to other instances. Raise OSError
-    if a program cannot be started.
+    If some files are named after the instance of a unit, the others belong to other instances. With `user`,
+    only that user's rights are used. Raise OSError if a program cannot be started.
     """
-    find = 'find "$@" -maxdepth 1 -type f -printf "%T@ %s %p\\n" 2>/dev/null'
+    try:
+        switch = await asyncio.to_thread(as_user, user) if user else ()
+    except KeyError:  # The account has been deleted.
+        return []
+    find = 'find "$@" -maxdepth 1 -type f -printf "%T@ %s %D:%i %p\\n" 2>/dev/null'
     script = f"{find} | sort -n | tail -n {MAX_LISTED}"
-    listing = await read_output(run, "sh", "-c", script, "sh", *map(str, locations), env={})
-    rows = re.findall(r"(?m)^(\d+\.\d+) (\d+) (/.*)$", listing)
-    files = [(float(modified), int(size), path) for modified, size, path in rows]
+    listing = await read_output(run, *switch, "sh", "-c", script, "sh", *map(str, locations), env={})
+    rows = re.findall(r"(?m)^(\d+\.\d+) (\d+) (\d+:\d+) (/.*)$", listing)
+    inodes = {path: inode for _, _, inode, path in rows}
+    files = [(float(modified), int(size), path) for modified, size, _, path in rows]
     files = [file for file in files if not _NOT_ERROR_LOG.search(Path(file[2]).name)]
     instances = [found[1] for unit in units if (found := re.search(r"@(.+)\.", unit))]
     own = [file for file in files if any(instance in Path(file[2]).name for instance in instances)]
@@ -160,8 +174,9 @@ async def read_files(run: Run, locations: Sequence[Path], period: Period, units:
             continue
         skip = max(0, size - TAIL_BYTES)
         options = ("iflag=nofollow,nonblock,skip_bytes,count_bytes", f"skip={skip}", f"count={size - skip}")
+        command = ("sh", "-c", _READ_SCRIPT, "sh", str(Path(path).parent), Path(path).name, inodes[path])
         try:
-            tail = await read_output(run, "dd", f"if={path}", *options, "bs=64K", "status=none", env={})
+            tail = await read_output(run, *switch, *command, *options, "bs=64K", "status=none", env={})
         except CommandFailed:  # The file has been rotated.
             continue
         lines += select_period(tail.split("\n")[1 if skip else 0 :], modified, period)

@@ -61,6 +61,7 @@ def make_database(
         monkeypatch.setattr(kind.kit_type, "logs", Path("/nonexistent"))
         folder = Path(tempfile.mkdtemp(prefix="kage-database-", dir=TMPFS_DIR))
         folder.chmod(0o755)
+        shutil.chown(folder, kind.user)  # The server's user creates the directory of its socket there.
         monkeypatch.setattr("recovery_kits.databases.kit.UNITS", folder / "units")
         subprocess.run(["cp", "-a", template(kind), folder / "data"], check=True, timeout=60)
         databases.append(kind(folder, real_run))

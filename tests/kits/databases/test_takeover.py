@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import getpass
 import random
 import shutil
 from pathlib import Path
@@ -139,7 +140,7 @@ def test_loaded_plugins_are_found_in_the_memory_map() -> None:
 
 def test_config_tree_survives_an_include_cycle_and_lists_missing_files(tmp_path: Path) -> None:
     (tmp_path / "a.conf").write_text("include_dir '.'\ninclude_if_exists 'gone'\n")
-    tree = read_config_tree([tmp_path / "a.conf"], postgresql_takeover.parse_includes)
+    tree = read_config_tree([tmp_path / "a.conf"], postgresql_takeover.parse_includes, getpass.getuser())
     assert (tree.files, tree.existing()) == ([tmp_path / "a.conf", tmp_path / "gone"], [tmp_path / "a.conf"])
 
 
