@@ -32,7 +32,7 @@ from agent.runtime.operations.gate import RECHECK_TIMEOUT_S
 from agent.runtime.operations.records import OperationRecords
 from agent.services.hosts import removal
 from agent.services.hosts.record import move_journal_path
-from agent.system import file_labels
+from agent.system import file_labels, user_paths
 from agent.system.blocking import DiskRunner
 from agent.system.documents import read_document
 from agent.system.instance_lock import is_locked
@@ -221,9 +221,13 @@ def _read_journals(state_dir: Path, tags: Container[str]) -> tuple[dict[str, str
 
 def _create_mount_points(handover: _Handover) -> None:
     for point in (Path(directory.target) for directory in handover.directories):
-        with suppress(FileExistsError, FileNotFoundError):
-            point.mkdir(mode=0o755)
-            file_labels.label_new(point)
+        # The mount reports a user's link in the path.
+        with (
+            suppress(FileExistsError, FileNotFoundError, PermissionError),
+            user_paths.pin_parent(point) as new,
+        ):
+            new.mkdir(mode=0o755)
+            file_labels.label_new(new, point)
 
 
 def _read_retirements(state_dir: Path, names: Iterable[str]) -> dict[str, str]:

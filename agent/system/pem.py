@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from agent.system import syscalls
+from agent.system import syscalls, user_paths
 from agent.system.text import decode_text
 
 if TYPE_CHECKING:
@@ -45,8 +45,7 @@ def converted_pem(path: Path | str) -> bytes | None:
 
     Blocks, and can raise OSError.
     """
-    with Path(path).open("rb") as file:
-        content = file.read(_MAX_CONVERTED_BYTES + 1)
+    content = user_paths.read_bytes(path, _MAX_CONVERTED_BYTES + 1)
     if len(content) > _MAX_CONVERTED_BYTES or (pem := normalize_pem(content)) == content:
         return None
     return pem

@@ -38,6 +38,7 @@ from recovery_kits.filesystem.bystanders import find_bystanders
 from recovery_kits.filesystem.device import Device, FilesystemParameters
 from recovery_kits.filesystem.features import read_features
 from recovery_kits.filesystem.identity import describe_storage, source_identity
+from recovery_kits.filesystem.mount_command import ENTER_SCRIPT, build_mount_command
 from recovery_kits.filesystem.mounts import Mount, deepest_first, is_below, read_mounts, top_mount
 from recovery_kits.filesystem.obstacles import describe_foreign_mounts, find_obstacles
 from recovery_kits.filesystem.shared_probe import SharedProbe
@@ -54,15 +55,17 @@ from recovery_kits.sdk.output import read_output
 from recovery_kits.sdk.traces import LeavesTraces
 
 PROBE_FILE = ".kagemusha-check"
-# A shell script that tests writing to the probe file. It unlinks the file and creates it exclusively, so that
-# an application that owns the directory cannot make root follow a symbolic link. It deletes the file
-# afterwards, so that every check has to allocate new blocks. It writes the second block as the user `nobody`,
+# A shell script that tests writing to the probe file $2 in the directory $1. dd creates the file with O_EXCL,
+# which follows no link, whereas the shell's `set -C` would open a link to a device. The script deletes the
+# file afterwards, so that every check has to allocate new blocks. It writes again as the user `nobody`,
 # because ext4 reserves space for root that an application cannot use.
 _WRITE_SCRIPT = (
-    'rm -f -- "$1" || exit; set -C; exec 3>"$1" || exit; '
-    'write="dd if=/dev/zero bs=4096 count=1 conv=fsync status=none"; $write >&3; code=$?; '
-    "why=$(setpriv --reuid=65534 --regid=65534 --clear-groups $write 2>&1 >&3); "
-    'rm -f -- "$1" || exit; [ $code = 0 ] || exit $code; '
+    ENTER_SCRIPT + 'if [ -e "$2" ] || [ -L "$2" ]; then rm -f -- "$2" || exit; fi; '
+    'write="dd if=/dev/zero of=$2 bs=4096 count=1 conv=excl,fsync status=none"; $write; code=$?; '
+    'rm -f -- "$2" || exit; [ $code = 0 ] || exit $code; '
+    "why=$(setpriv --reuid=65534 --regid=65534 --clear-groups "
+    "--inh-caps=+dac_override --ambient-caps=+dac_override $write 2>&1); "
+    'rm -f -- "$2" || exit; '
     'case $why in *"$FULL"*) echo "$why"; exit 1 ;; esac'
 )
 _LIST_OWNERS_SCRIPT = 'find "$1" -maxdepth 1 -printf "u %u\\ng %g\\n" | head -n 2000 | sort -u'
@@ -311,9 +314,14 @@ class FilesystemKit(
             if "ro" in self.parameters.flags:
                 await self.tools.run("stat", "--file-system", "--", str(point))
             else:
-                probe = str(point / PROBE_FILE)
                 await self.tools.run(
-                    "sh", "-c", _WRITE_SCRIPT, "sh", probe, env={"FULL": _DISK_FULL_ERRORS[0]}
+                    "sh",
+                    "-c",
+                    _WRITE_SCRIPT,
+                    "sh",
+                    str(point),
+                    PROBE_FILE,
+                    env={"FULL": _DISK_FULL_ERRORS[0]},
                 )
         except CommandFailed as problem:
             if any(text in problem.output for text in _DISK_FULL_ERRORS) and self.parameters.full == "warn":
@@ -357,21 +365,11 @@ class FilesystemKit(
 
     async def _mount(self, action: str, options: str) -> None:
         parameters = self.parameters
-        arguments = [
-            "-t",
-            parameters.type,
-            "-o",
-            options,
-            "--",
-            parameters.device,
-            str(parameters.mount_point),
-        ]
-        if options.startswith("remount"):
-            arguments = ["-o", options, "--", str(parameters.mount_point)]
         driver = "xfs|btrfs|ext" if parameters.type == "auto" else re.escape(parameters.type.rstrip("234"))
         try:
+            command = await build_mount_command(parameters, options, self.tools.run)
             with explained_by_kernel(f"^({driver}|SELinux)"):
-                await self.tools.run("mount", *arguments, log=self.tools.log)
+                await self.tools.run(*command, log=self.tools.log)
         except (CommandFailed, OSError) as problem:
             raise self.error(action, str(problem)) from problem
 

@@ -9,6 +9,7 @@ import os
 import stat
 from pathlib import Path
 
+from agent.system import user_paths
 from agent.system.text import shell_word
 from recovery_kits.contract import Finding
 
@@ -81,6 +82,11 @@ def _write_access_findings(script: Path) -> list[Finding]:
     A user who can edit or replace the script can run code with the agent's privileges.
     """
     findings = []
+    try:
+        user_paths.resolve(script)
+    except PermissionError:
+        problem = f"another user's symbolic link leads to {script}, so that user could replace the script"
+        findings.append(Finding(problem, "name the script by its real path"))
     for path in (script.resolve(), *script.resolve().parents):
         status = path.stat()
         if status.st_uid not in {0, os.geteuid()}:

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from agent.system import user_paths
 from agent.system.threads import ThreadPool
 from recovery_kits.contract import CommandFailed, Tools
 from recovery_kits.filesystem.mounts import Mount, read_mounts
@@ -122,8 +123,14 @@ class NfsServer:
         if _find_mount("rpc_pipefs") is None:
             await self._run("mkdir", "-p", _PIPES)
             await self._run("mount", "-t", "rpc_pipefs", "rpc_pipefs", _PIPES)
+        await self._require_root_links()
         await self._run("mkdir", "-p", "-m", "700", str(self._parameters.state))
         await self._run("mkdir", "-p", *dict.fromkeys(export.path for export in self._exports))
+
+    async def _require_root_links(self) -> None:
+        """Raise PermissionError if a user's link leads to a directory, which exportfs would then export."""
+        for path in (str(self._parameters.state), *(export.path for export in self._exports)):
+            await asyncio.to_thread(user_paths.resolve, Path(path))
 
     async def start_tracker(self) -> None:
         """Start nfsdcld, which stores the NFS server's client records on the protected filesystem."""
@@ -156,6 +163,7 @@ class NfsServer:
             return
         if path := self.find_unmounted_path():
             raise ValueError(f"{path} is on the root filesystem")
+        await self._require_root_links()
         changed = {name: "" for name in recorded | wanted if recorded.get(name) != wanted.get(name)}
         self._write_record(recorded | changed)  # This lets the next call finish or undo an interrupted one.
         for name in sorted(await self._list_exports() & (recorded.keys() - wanted.keys())):

@@ -12,6 +12,7 @@ from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView
 from agent.runtime.comparison.versions import Change
 from agent.services.config_files.messages import Difference, FileReport, FileRequest, FileState, copy_rank
+from agent.system import user_paths
 
 
 class StandbyFile(NamedTuple):
@@ -107,6 +108,9 @@ def describe_unmatched(entries: Iterable[Path | str], differing: Sequence[str] =
         if not os.path.lexists(path) and not any(map(Scope([Path(path)]).accepts, differing)):
             yield f"{path} does not exist on this node, so `--accept {entry}` may be mistyped."
         elif setting and Path(path).is_file():
-            content = Path(path).read_bytes()
+            try:
+                content = user_paths.read_bytes(path)
+            except PermissionError:  # The readiness check reports this.
+                continue
             if Scope([Path(entry)]).shared_part(path, content).split() == content.split():
                 yield f"{path} does not set {setting} on this node, so `--accept {entry}` may be mistyped."

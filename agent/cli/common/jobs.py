@@ -27,7 +27,7 @@ from agent.runtime.comparison.scope import TREE, Scope, is_leftover
 from agent.runtime.comparison.usage import CONTENT, code_directory
 from agent.services.hosts import system
 from agent.services.hosts.messages import HostError
-from agent.system import procfs
+from agent.system import procfs, user_paths
 from agent.system.blocking import BlockingRunner
 from agent.system.manual import page
 from agent.system.text import is_nameable
@@ -198,6 +198,5 @@ def _strip_comments(text: str) -> str:
 def _read(path: Path) -> str:
     with suppress(OSError):
         if not path.is_relative_to("/proc") and path.is_file():
-            with path.open(errors="replace") as file:
-                return file.read(MAX_FILE_BYTES)
+            return user_paths.read_text(path, MAX_FILE_BYTES)
     return ""

@@ -21,6 +21,7 @@ from typing import NamedTuple
 from agent.runtime.comparison.packages import PackageDatabase
 from agent.runtime.comparison.scope import TREE, Scope, always_differs, is_distributed, is_host_wide
 from agent.runtime.comparison.usage import paths_in_use
+from agent.system import user_paths
 from agent.system.text import is_nameable
 from agent.system.unit_properties import (
     Properties,
@@ -181,7 +182,8 @@ def _argument_paths(unit: Properties, environment: Iterable[Path], scope: Scope)
     """Yield the existing configuration paths in a unit's commands and environment variables."""
     texts = [unit["Environment"], *(command.arguments for command in parse_commands(unit, *_COMMANDS))]
     for file in filter(Path.is_file, environment):
-        texts += re.findall(r"^\s*\w+=(.*)", file.read_text(errors="replace"), re.MULTILINE)
+        with suppress(PermissionError):  # The comparison of the file itself reports this.
+            texts += re.findall(r"^\s*\w+=(.*)", user_paths.read_text(file), re.MULTILINE)
     directory = Path("/", unit["WorkingDirectory"].lstrip("!-"))
     for word in set(re.findall(r"[\w./@+-]+", " ".join(texts))):
         path = Path(os.path.normpath(directory / re.sub(r"^(-\w)?/+", "/", word)))

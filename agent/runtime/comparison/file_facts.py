@@ -3,6 +3,7 @@
 Invariants:
 - A file is opened once, so all its facts describe the same inode.
 - Only a regular file is read, so a pipe or a device cannot block the reader.
+- An unprivileged user's link leads only to a file that this user could read (`agent.system.user_paths`).
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from itertools import chain
 from pathlib import Path
 
 from agent.runtime.comparison.scope import Scope
+from agent.system import user_paths
 
 MAX_HASHED_BYTES = 64 * 1024 * 1024  # A larger file is compared by its size instead of its digest.
 MAX_HEAD_BYTES = 1024 * 1024
@@ -76,22 +78,16 @@ def read_facts(
     details: Collection[Detail] = (),
     *,
     follow_links: bool = False,
-    directory: int | None = None,
 ) -> FileFacts:
-    """Return the state of a path with the requested details. This blocks, and may raise OSError.
-
-    `directory` is a descriptor of the path's parent, for a caller that has checked the way to it.
-    """
-    name = path if directory is None else Path(path).name
+    """Return the state of a path with the requested details. This blocks, and may raise OSError."""
     try:
-        status = os.stat(name, dir_fd=directory, follow_symlinks=follow_links)
+        status = os.stat(path, follow_symlinks=follow_links)  # noqa: PTH116 (Path is slower)
         if stat.S_ISLNK(status.st_mode):
-            return _describe_entry(FileKind.LINK, status, details, os.readlink(name, dir_fd=directory))
+            with user_paths.pin(path, follow=False) as link:
+                return _describe_entry(FileKind.LINK, status, details, os.readlink("", dir_fd=int(link.name)))
         if not stat.S_ISREG(status.st_mode):
             return _describe_entry(FileKind.OTHER, status, details)
-        # An application may replace its own file with a link or a pipe in the meantime.
-        flags = os.O_RDONLY | os.O_NONBLOCK | (0 if follow_links else os.O_NOFOLLOW)
-        descriptor = os.open(name, flags, dir_fd=directory)
+        descriptor = user_paths.open_descriptor(path, follow=follow_links)
     except (FileNotFoundError, NotADirectoryError):
         return FileFacts(FileKind.MISSING)
     try:
@@ -133,8 +129,6 @@ def _describe_entry(
 
 def _read_open_file(descriptor: int, path: str, scope: Scope, details: Collection[Detail]) -> FileFacts:
     status = os.fstat(descriptor)
-    if not stat.S_ISREG(status.st_mode):
-        return _describe_entry(FileKind.OTHER, status, details)
     chunks = iter(partial(os.read, descriptor, _CHUNK_BYTES), b"")
     start = bytearray()
     for chunk in chunks:

@@ -27,6 +27,7 @@ from agent.executor.check_runner import own_finding
 from agent.executor.data_placement import links_of, resolve
 from agent.runtime.comparison.scope import Scope, always_differs, is_distributed, is_host_wide
 from agent.runtime.comparison.usage import CONTENT, is_required
+from agent.system import user_paths
 from agent.system.readiness_checks import CheckId
 from agent.system.text import shell_word
 from recovery_kits.contract import Finding
@@ -168,7 +169,7 @@ def read_settings(file: Path) -> str:
     """Return the text of a small regular file without its comments, or ""."""
     with suppress(OSError):  # The comparison of the file itself reports this.
         if file.is_file() and file.stat().st_size <= MAX_SETTINGS_BYTES:
-            content = file.read_bytes()
+            content = user_paths.read_bytes(file, MAX_SETTINGS_BYTES)
             return "" if b"\0" in content else _COMMENT.sub("", content.decode(errors="replace"))
     return ""
 

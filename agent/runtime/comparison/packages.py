@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from agent.system import user_paths
 from agent.system.programs import find_program
 from recovery_kits.contract import Run
 from recovery_kits.sdk.output import MAX_LISTING_BYTES, read_output
@@ -230,7 +231,7 @@ def has_digest(path: Path, expected: str) -> bool | None:
     if len(expected) not in _ALGORITHMS:
         return None
     digest = hashlib.new(_ALGORITHMS[len(expected)], usedforsecurity=False)
-    with path.open("rb") as opened:
+    with user_paths.open_file(path) as opened:
         hashlib.file_digest(opened, lambda: digest)
     return digest.hexdigest() == expected
 

@@ -20,6 +20,7 @@ from agent.runtime.comparison.file_facts import MAX_HASHED_BYTES, Detail, read_f
 from agent.runtime.comparison.file_rules import code_digest
 from agent.runtime.comparison.links import read_settings
 from agent.runtime.comparison.scope import Scope, is_leftover
+from agent.system import user_paths
 from agent.system.text import is_nameable
 
 MAX_ENTRIES = 50_000
@@ -60,7 +61,7 @@ def is_code(path: str) -> bool:
 
 def holds_code(path: str) -> bool:
     """Return whether a file is a ZIP archive with code among its last entries. May raise OSError."""
-    with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)) as file:
+    with user_paths.open_file(path) as file:
         file.seek(max(os.fstat(file.fileno()).st_size - _ZIP_TAIL_BYTES, 0))
         tail = file.read(_ZIP_TAIL_BYTES)
     names = (

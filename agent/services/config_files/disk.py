@@ -1,7 +1,8 @@
 """Reads and replaces configuration files. The functions block, and raise OSError on failure.
 
 Invariants:
-- No symbolic link of an unprivileged user is followed, because an application may own its directory in /etc.
+- No unprivileged user's link is followed (`agent.system.user_paths`), because an application may own its
+  directory in /etc.
 - A file is replaced or removed atomically, and only after its backup is on disk.
 - A file and its backup keep the file's SELinux label. A new file or directory gets the policy's.
 """
@@ -26,11 +27,10 @@ from msgspec.structs import replace
 from agent.runtime.comparison.file_facts import Detail, FileFacts, FileKind, find_owner_names, read_facts
 from agent.runtime.comparison.scope import Scope
 from agent.services.config_files.messages import MAX_FILE_BYTES, FileContent, FileState
-from agent.system import file_labels
+from agent.system import file_labels, user_paths
 
 BACKUPS = "replaced-files"  # in the state directory, because a copy beside the file may be included
 _TEMPORARY = ".kagemusha-new"
-_MAX_STEPS = 256  # the directories and links on the way to one file
 _PEM = re.compile(rb"^-----BEGIN (CERTIFICATE|[A-Z ]*PRIVATE KEY)-----", re.MULTILINE)
 _ACL = "system.posix_acl_access"
 _write_lock = threading.Lock()  # Every write uses the same temporary name.
@@ -41,11 +41,8 @@ def read_file(path: Path, scope: Scope) -> tuple[FileState | None, bytes]:
     details = [Detail.USER, Detail.GROUP, Detail.WHOLE_DIGEST]
     if scope.settings(str(path)):
         details.append(Detail.SHARED_DIGEST)
-    try:
-        with _open_directory(path.parent) as directory:
-            facts = read_facts(path, scope, details, directory=directory)
-    except (FileNotFoundError, NotADirectoryError):
-        return None, b""
+    user_paths.resolve(path.parent)  # A file behind a user's link could not be replaced.
+    facts = read_facts(path, scope, details)
     return describe_file(facts), facts.head[: MAX_FILE_BYTES + 1]
 
 
@@ -140,7 +137,14 @@ def _write_temporary(directory: int, path: Path, state: FileState, content: byte
     ids = _numeric_ids(state)
     if state.link:
         os.symlink(state.link, _TEMPORARY, dir_fd=directory)
-        os.chown(_TEMPORARY, *ids, dir_fd=directory, follow_symlinks=False)
+        created = os.open(_TEMPORARY, os.O_PATH | os.O_NOFOLLOW, dir_fd=directory)
+        try:
+            # The directory's owner can put another file in the place of the new link.
+            if os.readlink("", dir_fd=created) != state.link:
+                raise FileExistsError(errno.EEXIST, "the new link has been replaced", str(path))
+            os.chown(f"/proc/self/fd/{created}", *ids)
+        finally:
+            os.close(created)
         file_labels.label_replacement(_pinned_path(directory, _TEMPORARY), path)
         return
     descriptor = os.open(_TEMPORARY, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=directory)
@@ -148,19 +152,15 @@ def _write_temporary(directory: int, path: Path, state: FileState, content: byte
         os.fchown(descriptor, *ids)
         # While SELinux is disabled, a stored label is an ordinary attribute.
         kept = (_ACL,) if file_labels.is_enabled() else (_ACL, file_labels.ATTRIBUTE)
-        for name in os.listxattr(path, follow_symlinks=False) if path.exists() else ():
+        old = _pinned_path(directory, path.name)
+        for name in os.listxattr(old, follow_symlinks=False) if os.path.lexists(old) else ():
             if name in kept:
-                os.setxattr(descriptor, name, os.getxattr(path, name, follow_symlinks=False))
+                os.setxattr(descriptor, name, os.getxattr(old, name, follow_symlinks=False))
         file_labels.label_replacement(_pinned_path(directory, _TEMPORARY), path)
         os.fchmod(descriptor, state.mode)
         file.write(content)
         file.flush()
         os.fsync(descriptor)
-
-
-def _pinned_path(directory: int, name: str) -> Path:
-    """Return a path to an entry of an open directory, which no rename of its parents can redirect."""
-    return Path(f"/proc/self/fd/{directory}", name)
 
 
 def _discard_temporary(directory: int) -> None:
@@ -172,40 +172,30 @@ def _make_directory(path: Path, state: FileState) -> None:
     ids = _numeric_ids(state)
     with _open_directory(path.parent) as parent:
         os.mkdir(path.name, 0o700, dir_fd=parent)
-        created = os.open(path.name, os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
-        try:
+        with user_paths.pin_directory(path) as created:
+            # The parent's owner can put another directory in the place of the new one.
+            if stat.S_IMODE(created.stat().st_mode) & 0o077 or any(created.iterdir()):
+                raise FileExistsError(errno.EEXIST, "the new directory has been replaced", str(path))
             file_labels.label_new(_pinned_path(parent, path.name), path)
-            os.fchown(created, *ids)
-            os.fchmod(created, state.mode)
-        finally:
-            os.close(created)
+            os.chown(created, *ids)
+            created.chmod(state.mode)
         os.fsync(parent)
 
 
 @contextmanager
 def _open_directory(path: Path) -> Iterator[int]:
-    """Yield the descriptor of a directory. Each link is checked and read through one descriptor."""
-    remaining, descriptor = list(path.absolute().parts), os.open("/", os.O_DIRECTORY)
+    """Yield the descriptor of a directory. Raise PermissionError if a user's link leads to it."""
+    with user_paths.pin_directory(path) as pinned:
+        descriptor = os.open(pinned, os.O_DIRECTORY)
     try:
-        for _ in range(_MAX_STEPS):
-            if not remaining:
-                yield descriptor
-                return
-            step = os.open(remaining.pop(0), os.O_PATH | os.O_NOFOLLOW, dir_fd=descriptor)
-            try:
-                status = os.fstat(step)
-                if not stat.S_ISLNK(status.st_mode):
-                    descriptor, parent = os.open(".", os.O_DIRECTORY, dir_fd=step), descriptor
-                    os.close(parent)
-                elif status.st_uid in {0, os.geteuid()}:
-                    remaining[:0] = Path(os.readlink("", dir_fd=step)).parts
-                else:
-                    raise OSError(errno.EPERM, "a symbolic link in this path is not root's", str(path))
-            finally:
-                os.close(step)
-        raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path))
+        yield descriptor
     finally:
         os.close(descriptor)
+
+
+def _pinned_path(directory: int, name: str) -> Path:
+    """Return a path to an entry of an open directory, which no rename of its parents can redirect."""
+    return Path(f"/proc/self/fd/{directory}", name)
 
 
 def _ownership(status: os.stat_result) -> FileState:

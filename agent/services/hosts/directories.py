@@ -4,6 +4,7 @@ Invariants:
 - No file is deleted, and no directory of the operating system or of Kagemusha is renamed.
 - A leftover enters or leaves a private directory only while no other user can enter that directory. Its own
   owner and mode never change.
+- No unprivileged user's link is followed (`agent.system.user_paths`).
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from pathlib import Path
 
 from agent.services.hosts import system
 from agent.services.hosts.messages import HostError
-from agent.system import file_labels, leftovers
+from agent.system import file_labels, leftovers, user_paths
 from agent.system.manual import page
 from agent.system.text import shell_word
 from recovery_kits.filesystem.mounts import is_below, read_mounts
@@ -71,7 +72,7 @@ def rename(old: Path, new: Path) -> None:
     """Rename a directory durably. `new` may be an empty directory. Either path may be a private one."""
     require_private(old)
     make_private_parents(new)
-    old.rename(new)
+    user_paths.rename(old, new)
     system.run("sync", "--", *map(str, dict.fromkeys((new.parent, old.parent))))
     remove_private_parents(old)
 
@@ -115,8 +116,8 @@ def make_private_parents(place: Path) -> None:
     """Create the parents of a private path durably. Raise HostError if another user could enter them."""
     created = []
     for parent in reversed(_private_parents(place)):
-        with suppress(FileExistsError):
-            parent.mkdir(mode=0o700)
+        with suppress(FileExistsError), user_paths.pin_parent(parent) as pinned:
+            pinned.mkdir(mode=0o700)
             created.append(str(parent.parent))
         require_private(place)
     if created:
@@ -127,7 +128,7 @@ def remove_private_parents(place: Path) -> None:
     """Remove the parents of a private path that have become empty."""
     with suppress(OSError):
         for parent in _private_parents(place):
-            parent.rmdir()
+            _remove_directory(parent)
 
 
 def secure(path: Path) -> Path:
@@ -147,20 +148,24 @@ def make_mount_point(path: Path, original: Path | None = None) -> None:
     """
     for directory in (*reversed(path.parents), path):
         if not directory.exists():
-            directory.mkdir()
-            directory.chmod(0o755)
-            file_labels.label_new(directory)
+            with user_paths.pin_parent(directory) as new:
+                new.mkdir()
+                file_labels.label_new(new, directory)
+            with user_paths.pin_directory(directory) as created:
+                if not any(created.iterdir()):  # The parent's owner may have put another directory there.
+                    created.chmod(0o755)
     if original is not None and original.exists():
-        os.chown(path, os.geteuid(), original.stat().st_gid)
-        shutil.copystat(original, path)
-        path.chmod(stat.S_IMODE(original.stat().st_mode) & ~0o022)  # This also limits the entries of an ACL.
+        with user_paths.pin_directory(original) as old, user_paths.pin_directory(path) as point:
+            os.chown(point, os.geteuid(), old.stat().st_gid)
+            shutil.copystat(old, point)
+            point.chmod(stat.S_IMODE(old.stat().st_mode) & ~0o022)  # This also limits the entries of an ACL.
     system.run("sync", "--", str(path.parent))
 
 
 def remove_mount_point(path: Path, suffix: str) -> Path | None:
     """Take a bare mount point away, so that root's writes fail too. Return the place of any files in it."""
     try:
-        path.rmdir()
+        _remove_directory(path)
     except OSError as error:
         if error.errno in {errno.ENOTEMPTY, errno.EEXIST} and not mounts_in(path):
             rename(path, place := leftovers.unused_path(path, suffix))
@@ -172,12 +177,17 @@ def put_back(path: Path, original: Path | None) -> None:
     """Give the `original` its name back, or remove the mount point if there was no directory."""
     if original is None:
         if path.is_dir() and not has_entries(path):
-            path.rmdir()
+            _remove_directory(path)
     elif original.exists():
         require_private(original)
         if file_labels.is_enabled() and _may_be_relabelled(original):
             file_labels.undo_relabel(original, path)
         replace_directory(original, path, leftovers.STRAY_SUFFIX)
+
+
+def _remove_directory(path: Path) -> None:
+    with user_paths.pin_parent(path) as pinned:
+        pinned.rmdir()
 
 
 def _may_be_relabelled(original: Path) -> bool:

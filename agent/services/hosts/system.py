@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import re
 import subprocess
 from collections.abc import Sequence
@@ -10,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from agent.services.hosts.messages import HostError, UnitState
+from agent.system import user_paths
 from agent.system.package_hints import install_hint
 from agent.system.programs import find_program
 from agent.system.unit_properties import parse_unit, parse_units, show_arguments
@@ -152,7 +154,10 @@ def unit_state(unit: str) -> UnitState:
     properties, start = show_unit(unit), start_conf(unit)
     enabled = properties["UnitFileState"] in ENABLED
     if start is not None:
-        enabled = "auto" in _START_MODE.findall(start.read_text()) or properties["UnitFileState"] == "enabled"
+        enabled = (
+            "auto" in _START_MODE.findall(user_paths.read_text(start))
+            or properties["UnitFileState"] == "enabled"
+        )
     # Debian's template loads for any name, even if no such database cluster exists.
     lacks_cluster = start is None and POSTGRESQL_CONFIGS.is_dir() and _DEBIAN_POSTGRESQL.fullmatch(unit)
     return UnitState(
@@ -168,7 +173,11 @@ def set_enabled(unit: str, *, enabled: bool) -> None:
     if unit_state(unit).enabled == enabled:
         return
     if (start := start_conf(unit)) is not None:
-        start.write_text(_START_MODE.sub("auto" if enabled else "manual", start.read_text()))
+        with user_paths.open_file(start, writable=True) as file:  # The directory belongs to postgres.
+            text = _START_MODE.sub("auto" if enabled else "manual", os.fsdecode(file.read()))
+            file.seek(0)
+            file.write(os.fsencode(text))
+            file.truncate()
         run("sync", "--", str(start))
         systemctl("daemon-reload")
     if not enabled:

@@ -16,7 +16,7 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
-from agent.system import syscalls
+from agent.system import syscalls, user_paths
 from agent.system.pem import normalize_pem, parse_certificates
 
 EXTRA_SUFFIXES = (".issuer", ".ocsp", ".sctl")  # Files that HAProxy loads together with a certificate.
@@ -118,8 +118,7 @@ def parse_certificate(
 
 
 def _read(file: Path) -> bytes:
-    with file.open("rb") as stream:
-        content = stream.read(_MAX_FILE_BYTES + 1)
+    content = user_paths.read_bytes(file, _MAX_FILE_BYTES + 1)
     if len(content) > _MAX_FILE_BYTES:
         raise InvalidCertificateError("is larger than 1 MiB")
     return content

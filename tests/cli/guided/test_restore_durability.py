@@ -60,7 +60,8 @@ def test_kept_data_durably_loses_its_name_before_its_files_are_deleted(make_worl
 
     world, delete_copy = make_world(), exchange.delete_copy
     for root in world.roots:
-        (root / KEPT).mkdir(parents=True)
+        (root / KEPT.parent).mkdir(mode=0o700, exist_ok=True)
+        (root / KEPT).mkdir()
         (root / KEPT / "rows").touch()
     track_flushes(world, monkeypatch)
     monkeypatch.setattr(exchange, "delete_copy", delete)

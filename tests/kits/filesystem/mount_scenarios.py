@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 import os
 from functools import partial
+from typing import Any
 
 from agent.core.enums import Health
 from recovery_kits.contract import KitError
@@ -21,6 +22,7 @@ from tests.kits.filesystem.sandbox import (
     scenario,
     sh,
 )
+from tests.support.unprivileged import give, plant_link
 
 
 @scenario
@@ -225,3 +227,35 @@ async def validate_reports_wrong_type_hidden_files_and_missing_device(place: Mou
     assert "contains files" in finding.problem
     (finding, _) = await place.kit("UUID=none").validate()
     assert finding.problem == "no block device matches UUID=none"
+
+
+@scenario
+async def mount_point_below_directory_of_user(place: MountSandbox) -> None:
+    give(place.folder)
+    (source := place.folder / "source").mkdir()
+    for options in ("bind", "bind,nosuid"):
+        await assert_actions_are_idempotent(place, place.kit(str(source), "none", options))
+    with place.ext4("kageuser") as loop:
+        for device, options in ((loop, "noatime,nofail"), ("LABEL=kageuser", "defaults"), (loop, "private")):
+            await assert_actions_are_idempotent(place, place.kit(device, "ext4", options))
+
+
+@scenario
+async def link_of_user_redirects_no_mount(place: MountSandbox) -> None:
+    give(place.folder)
+    for name in ("source", "victim"):
+        (place.folder / name).mkdir()
+    (place.folder / "source/planted").touch()
+
+    async def run_after_swap(*argv: str, **options: Any) -> str:
+        if not place.mount_point.is_symlink():
+            place.mount_point.rmdir()
+            plant_link(place.mount_point, place.folder / "victim")
+        return await place.run(*argv, **options)
+
+    parameters = place.kit(str(place.folder / "source"), "none", "bind").parameters
+    # The link appears between the kit's check and its command, and is already there at the second attempt.
+    for kit in (FilesystemKit(parameters, tools(run_after_swap)), place.tmpfs()):
+        assert "symbolic link" in await expect_kit_error(kit.restore())
+        assert not (place.folder / "victim/planted").exists()
+        assert not (place.folder / "victim").is_mount()

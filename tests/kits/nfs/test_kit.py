@@ -17,6 +17,8 @@ from recovery_kits.nfs import NfsKit, NfsParameters
 from recovery_kits.testing import KitContract, tools
 from tests.kits.fakes import ScriptedRunner, command_failure
 from tests.kits.nfs.fake_host import FakeNfsHost, mount
+from tests.support.capabilities import ROOT, needs
+from tests.support.unprivileged import plant_link
 
 SHARE = "/mnt/DIR1/share"
 PARAMETERS = NfsParameters(
@@ -291,3 +293,11 @@ def test_validate_suggests_remedy_for_each_problem(
     (finding,) = asyncio.run(kit(machine).validate())
     assert finding.problem == "required programs are not installed: nfsdcld"
     assert install_hint("nfsdcld") in finding.remedy
+
+
+@needs(ROOT)
+def test_directory_behind_link_of_user_is_not_exported(machine: FakeNfsHost, tmp_path: Path) -> None:
+    link = plant_link(tmp_path / "share", Path("/etc"))
+    server = kit(machine, replace(PARAMETERS, exports=(f"{link} *",)))._server
+    with pytest.raises(PermissionError, match="not root's"):
+        asyncio.run(server.prepare())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
+import stat
 from collections.abc import Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatch
@@ -18,7 +18,8 @@ from agent.cli.guided.steps import StepError
 from agent.cli.ui.sentences import Sentence
 from agent.core.phrases import message
 from agent.services.hosts import system
-from agent.system import procfs
+from agent.system import procfs, user_paths
+from agent.system.atomic_file import create_file
 from agent.system.manual import page
 from agent.system.text import is_nameable, shell_word
 from recovery_kits.databases.kit import MissingPrerequisiteError
@@ -143,10 +144,11 @@ def disable(unit: str) -> None:
 
 def set_listen_everywhere(data: Path, *, enabled: bool) -> None:
     """Add or remove the setting that makes PostgreSQL listen on all addresses, as ALTER SYSTEM would."""
-    line, owner = f"\n{_LISTEN_EVERYWHERE}".encode(), data.stat()
+    line = f"\n{_LISTEN_EVERYWHERE}".encode()
     flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_SYNC
-    with os.fdopen(os.open(data / "postgresql.auto.conf", flags, 0o600), "r+b") as file:
-        os.fchown(file.fileno(), owner.st_uid, owner.st_gid)
+    with user_paths.acting_as(user_paths.find_owner(data)):
+        descriptor = os.open(data / "postgresql.auto.conf", flags, 0o600)
+    with os.fdopen(descriptor, "r+b") as file:
         content = file.read()
         if enabled and line not in content:
             file.write(line)
@@ -157,24 +159,39 @@ def set_listen_everywhere(data: Path, *, enabled: bool) -> None:
 def move_postgresql_config(server: Server, copy: Path, *, listen_everywhere: bool) -> None:
     """Put a PostgreSQL server's configuration in a copy of its data directory, so that all nodes share it."""
     data, config = Path(server.data), Path(server.config or "")
-    owner = data.stat()
-    if config.parent != data:
-        for source in sorted(config.parent.rglob("*")):
-            target = copy / source.relative_to(config.parent)
-            if source.name in _DEBIAN_FILES:
-                continue
+    with user_paths.acting_as(user_paths.find_owner(data)):  # That user controls both directories.
+        if config.parent != data:
+            _copy_settings(config.parent, copy)
+        text = _adapt_postgresql_config(config, data, listen_everywhere=listen_everywhere)
+        (copy / "postgresql.conf").write_text(text, errors="surrogateescape")
+
+
+def _copy_settings(directory: Path, copy: Path) -> None:
+    """Copy the files of a configuration directory that the current user may read."""
+    for source in sorted(directory.rglob("*")):
+        target = copy / source.relative_to(directory)
+        if source.name in _DEBIAN_FILES:
+            continue
+        try:
             if source.is_dir():
                 target.mkdir(exist_ok=True)
-            else:
-                shutil.copy2(source, target)
-            os.chown(target, owner.st_uid, owner.st_gid)
+                continue
+            content = user_paths.read_bytes(source)
+        except PermissionError:  # The server cannot read the file either.
+            continue
+        target.unlink(missing_ok=True)  # An earlier pass may have left a read-only copy.
+        create_file(target, content, mode=stat.S_IMODE(source.stat().st_mode) & 0o777)
+
+
+def _adapt_postgresql_config(config: Path, data: Path, *, listen_everywhere: bool) -> str:
+    """Return the text of postgresql.conf without the paths that a move of `data` outdates."""
     directories = "|".join(re.escape(str(directory)) for directory in (config.parent, data))
     paths = rf"data_directory\b|external_pid_file\b|(hba|ident)_file[ \t=]+'({directories})/pg_\2\.conf'"
-    text = config.read_text(errors="surrogateescape")
+    text = user_paths.read_bytes(config).decode(errors="surrogateescape")
     text = re.sub(rf"^[ \t]*({paths})", r"# Disabled by kage protect: \1", text, flags=re.MULTILINE)
     if listen_everywhere:
         text += f"\n{_LISTEN_EVERYWHERE}"
-    (copy / "postgresql.conf").write_text(text, errors="surrogateescape")
+    return text
 
 
 def _inspect(engine: Engine, unit: str, pid: int) -> Server:

@@ -46,7 +46,7 @@ from agent.core.phrases import message
 from agent.services.hosts import directories, system
 from agent.services.hosts.mirror_setup import mount_point
 from agent.services.hosts.record import load_record, move_journal_path, save_record
-from agent.system import leftovers
+from agent.system import leftovers, user_paths
 from agent.system.atomic_file import replace_file
 from agent.system.documents import DamagedDocumentError, read_document
 from agent.system.leftovers import STRAY_SUFFIX
@@ -266,14 +266,16 @@ class Migration:
             trial.set_mounted(self._cluster, directory, mounted=True)
             return
         directories.make_mount_point(path, self._original(directory.path))
-        bare = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+        with user_paths.pin_directory(path) as pinned:
+            bare = os.open(pinned, os.O_RDONLY | os.O_DIRECTORY)
         try:
             trial.set_mounted(self._cluster, directory, mounted=True)
             if names := os.listdir(bare):  # noqa: PTH208 (a path would lead to the mount)
                 strays = leftovers.unused_path(path, STRAY_SUFFIX)
                 directories.make_private_parents(strays / names[0])
-                for name in names:
-                    os.rename(name, strays / name, src_dir_fd=bare)
+                with user_paths.pin_directory(strays) as place:
+                    for name in names:
+                        os.rename(name, place / name, src_dir_fd=bare)
         finally:
             os.close(bare)
 

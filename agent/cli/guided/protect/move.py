@@ -33,7 +33,7 @@ from agent.cli.guided.protect.tree_copy import TreeCopy
 from agent.cli.guided.steps import StepError, describe_copy, ignore_signals, interrupt_on_signals
 from agent.cli.ui.sentences import Sentence
 from agent.core.phrases import message
-from agent.system import procfs
+from agent.system import procfs, user_paths
 from agent.system.atomic_file import replace_file
 from agent.system.documents import DamagedDocumentError, read_document
 from agent.system.stores import StoreKind
@@ -193,5 +193,5 @@ def _flush(path: Path) -> None:
 
 
 def _rename(old: Path, new: Path) -> None:
-    old.rename(new)
+    user_paths.rename(old, new)
     host.run("sync", "--", str(new.parent))

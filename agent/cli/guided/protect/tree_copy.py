@@ -6,6 +6,7 @@ Invariants:
   Only a `context=` mount overrides the SELinux labels, and only an entry without one gets the policy's.
 - A sparse file stays sparse.
 - No symbolic link is followed, even if the application's user puts one in the place of a scanned entry.
+  Only root's links may lead to a tree (`agent.system.user_paths`).
 - A pass skips a file only if an earlier pass of the same `TreeCopy` copied it, and neither the file nor its
   copy has changed since. Whatever an earlier run has left in the target is therefore never trusted.
 """
@@ -23,7 +24,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.system import file_labels
+from agent.system import file_labels, user_paths
 
 # Timestamps are coarse, so a further write to a file that was modified this recently may not change them.
 TIMESTAMP_MARGIN_NS = 2_000_000_000
@@ -102,7 +103,7 @@ def merge(source: Path, target: Path, since_ns: int) -> bool:
 
     Return False and move nothing if a file's name is taken, or if an entry to move predates `since_ns`.
     """
-    source, target = source.resolve(), target.resolve()
+    source, target = user_paths.resolve(source), user_paths.resolve(target)
     entries, shared = _scan(source), dict[Path, None]()
     for name, entry in entries.items():
         other = target / name
@@ -211,7 +212,8 @@ class TreeCopy:
 
     def _prune(self, entries: dict[Path, Entry]) -> dict[Path, Entry]:
         """Delete the outdated entries of the target, and return the remaining ones."""
-        self._target.mkdir(mode=0o700, exist_ok=True)
+        with _pin_parent(self._target) as new:
+            new.mkdir(mode=0o700, exist_ok=True)
         if self._private:
             with _pin(self._target, stat.S_IFDIR) as target:
                 os.chown(target, os.geteuid(), -1)
@@ -320,7 +322,7 @@ def _copy_content(source: Path, target: Path, info: os.stat_result) -> None:
 
 
 def _with_real_parent(path: Path) -> Path:
-    return path.parent.resolve() / path.name
+    return user_paths.resolve(path.parent) / path.name
 
 
 @contextmanager

@@ -9,14 +9,15 @@ Invariants:
 - The replaced files are only renamed, unless the journal names a complete backup of them.
 - While it is open, an `Exchange` keeps the mirrors busy. An unmount therefore ends the process, which can
   never write to a bare mount point.
+- No link of the application's user is followed (`agent.system.user_paths`).
 """
 
 from __future__ import annotations
 
 import os
 import tempfile
-from collections.abc import Callable, Collection
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Collection, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from enum import IntEnum
 from functools import partial
 from pathlib import Path
@@ -31,10 +32,10 @@ from agent.cli.guided.restore.copies import DamagedBackupError, below
 from agent.cli.guided.restore.inspection import Additions
 from agent.cli.guided.restore.layout import Layout
 from agent.cli.guided.restore.plan import CopyProgress
-from agent.cli.guided.restore.staging import CHECKPOINT, StagedCopy, Tree, delete_copy
+from agent.cli.guided.restore.staging import CHECKPOINT, StagedCopy, Tree, delete_copy, pin_work_directory
 from agent.cli.guided.steps import StepError
 from agent.executor.restore_gate import MARKER, WORK_DIRECTORY
-from agent.system import file_labels, leftovers
+from agent.system import file_labels, leftovers, user_paths
 from agent.system.atomic_file import replace_file
 from agent.system.documents import DamagedDocumentError, read_document
 from agent.system.stores import StoreKind
@@ -95,11 +96,7 @@ class Exchange(ExitStack):
             if os.path.lexists(work := root / WORK_DIRECTORY) and not leftovers.is_private(work):
                 hint = "if only its owner or mode has changed, give it to root with the mode 700"
                 raise StepError(f"{work} is not a private directory of root", hint)
-            try:
-                journal = read_document(StoreKind.RESTORE_JOURNAL, root / JOURNAL, Journal).content
-            except DamagedDocumentError as error:
-                raise StepError(str(error), f"repair the file; {DAMAGE_HINT}") from error
-            if journal is not None:
+            if (journal := _read_journal(root)) is not None:
                 self.journal = journal
                 self._added = journal.added
         self.is_open = True
@@ -109,13 +106,12 @@ class Exchange(ExitStack):
         # If the write is interrupted, the file may have the new content, so nothing may be rolled back.
         self.journal = journal = msgspec.structs.replace(journal, **changes)
         self._added = journal.added
-        path = next(
-            (root / JOURNAL for root in self.roots if (root / JOURNAL).exists()), self.roots[0] / JOURNAL
-        )
+        root = next((root for root in self.roots if (root / JOURNAL).exists()), self.roots[0])
         content = msgspec.json.encode(journal)
         # Abandoning a staged copy must need no free space, because that copy may have filled the disk.
-        if not (journal.phase is Phase.STAGING and path.exists() and path.read_bytes() == content):
-            replace_file(path, content)
+        with _pin_for_writing(root, JOURNAL) as path:
+            if not (journal.phase is Phase.STAGING and path.exists() and path.read_bytes() == content):
+                replace_file(path, content)
         return journal
 
     @property
@@ -126,14 +122,15 @@ class Exchange(ExitStack):
     def mark(self, marker: Path = MARKER) -> None:
         """Create a marker on every mirror, and return once it is durable."""
         for root in self.roots:
-            replace_file(root / marker, b"")
+            with _pin_for_writing(root, marker) as path:
+                replace_file(path, b"")
         self.flush()
 
     def unmark(self) -> None:
         """Allow the service to start."""
         for marker in (MIXED, MARKER):
             for root in self.roots:
-                (root / marker).unlink(missing_ok=True)
+                _delete_file(root, marker)
         self.flush()
 
     def kept(self) -> list[str]:
@@ -199,10 +196,10 @@ class Exchange(ExitStack):
         """Copy the backup below `base` to the staging directories, or continue doing so."""
         assert self.journal is not None
         for root in self._list_filled():
-            (root / WORK_DIRECTORY).mkdir(mode=0o700, exist_ok=True)
             tree = Tree(below(base, root), self._list_excluded(root))
-            copy = StagedCopy(tree, root / STAGED, self.journal.backup, partial(self._locate, root))
-            copy.run(self.flush, CopyProgress(root, on_progress).update)
+            with _pin_for_writing(root, STAGED) as staged:
+                copy = StagedCopy(tree, staged, self.journal.backup, partial(self._locate, root))
+                copy.run(self.flush, CopyProgress(root, on_progress).update)
         self.flush()
 
     def replace_data(self, journal: Journal, base: Path, on_progress: Callable[[str], None]) -> Journal:
@@ -217,7 +214,7 @@ class Exchange(ExitStack):
             journal = self.save(journal, phase=Phase.FILLING if journal.in_place else Phase.PLACING)
         if journal.phase is Phase.FILLING:
             for root in self.roots:
-                delete_copy(root / WORK_DIRECTORY / journal.kept)
+                _delete_tree(root, WORK_DIRECTORY / journal.kept)
             self.flush()  # Until then, the filesystem may not reuse the space.
             self.stage(base, on_progress)
             journal = self.save(journal, phase=Phase.PLACING)
@@ -226,7 +223,7 @@ class Exchange(ExitStack):
                 self._move(root, root / _source(journal), root)
             for path in map(Path, self._added.paths):
                 if not os.path.lexists(path):
-                    path.mkdir(parents=True)
+                    _make_directory(path, 0o777)
                     file_labels.label_new(path, self._layout.locate(path))
             self.flush()
             journal = self.save(journal, phase=Phase.STARTING)
@@ -241,13 +238,13 @@ class Exchange(ExitStack):
         """Delete a directory on all mirrors, and then the journal."""
         for root in self.roots:
             if directory != STAGED and (root / directory).exists():  # A partial tree must lose its name.
-                delete_copy(root / STAGED)
-                (root / directory).rename(root / STAGED)
+                _delete_tree(root, STAGED)
+                user_paths.rename(root / directory, root / STAGED)
         self.flush()
         for root in self.roots:
-            delete_copy(root / STAGED)
+            _delete_tree(root, STAGED)
         for root in self.roots:
-            (root / JOURNAL).unlink(missing_ok=True)
+            _delete_file(root, JOURNAL)
             with suppress(OSError):  # The directory has kept files, or does not exist.
                 (root / WORK_DIRECTORY).rmdir()
         self.flush()
@@ -286,6 +283,44 @@ class Exchange(ExitStack):
         host.run("sync", "--file-system", "--", *map(str, self.roots))
 
 
+def _read_journal(root: Path) -> Journal | None:
+    """Return the journal on a mirror, or None. Raise StepError if it is damaged."""
+    with suppress(FileNotFoundError), pin_work_directory(root) as work:
+        try:
+            return read_document(StoreKind.RESTORE_JOURNAL, work / JOURNAL.name, Journal).content
+        except DamagedDocumentError as error:
+            text = str(error).replace(str(work), str(root / WORK_DIRECTORY))
+            raise StepError(text, f"repair the file; {DAMAGE_HINT}") from error
+    return None
+
+
+@contextmanager
+def _pin_for_writing(root: Path, name: Path) -> Iterator[Path]:
+    """Create a mirror's work directory if it is missing, and yield a pinned path to its entry `name`."""
+    _make_directory(root / WORK_DIRECTORY, 0o700)
+    with pin_work_directory(root) as work:
+        yield work / name.relative_to(WORK_DIRECTORY)
+
+
+def _delete_file(root: Path, name: Path) -> None:
+    with suppress(FileNotFoundError), pin_work_directory(root) as work:
+        (work / name.relative_to(WORK_DIRECTORY)).unlink()
+
+
+def _delete_tree(root: Path, name: Path) -> None:
+    if os.path.lexists(root / WORK_DIRECTORY):
+        with pin_work_directory(root) as work:
+            delete_copy(work / name.relative_to(WORK_DIRECTORY))
+
+
+def _make_directory(path: Path, mode: int) -> None:
+    """Create a directory and its parents, unless the name exists. No user's link may lead there."""
+    if not os.path.lexists(path):
+        _make_directory(path.parent, mode)
+        with user_paths.pin_parent(path) as new:
+            new.mkdir(mode=mode, exist_ok=True)
+
+
 def _source(journal: Journal) -> Path:
     return WORK_DIRECTORY / journal.backup if journal.backup.startswith(KEPT_PREFIX) else STAGED
 
@@ -294,7 +329,7 @@ def _move_entries(
     source: Path, target: Path, name: Path, *, fixed: Collection[Path], excluded: Collection[Path]
 ) -> None:
     """Rename the entries of a directory. The `fixed` directories lead to mount points, so they stay."""
-    (target / name).mkdir(mode=0o700, exist_ok=True)
+    _make_directory(target / name, 0o700)
     copy_directory_attributes(source / name, target / name)
     for entry in [name / path.name for path in (source / name).iterdir()]:
         if entry in excluded:
@@ -302,4 +337,4 @@ def _move_entries(
         if entry in fixed:
             _move_entries(source, target, entry, fixed=fixed, excluded=excluded)
         else:
-            (source / entry).rename(target / entry)
+            user_paths.rename(source / entry, target / entry)

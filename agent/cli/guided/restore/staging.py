@@ -20,7 +20,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
 from functools import partial
 from itertools import takewhile
 from pathlib import Path
@@ -30,7 +30,7 @@ import msgspec
 
 from agent.cli.guided.protect.tree_copy import Entry, copy_metadata, scan
 from agent.executor.restore_gate import WORK_DIRECTORY
-from agent.system import file_labels
+from agent.system import file_labels, user_paths
 from agent.system.atomic_file import replace_file
 from agent.system.documents import read_document
 from agent.system.stores import StoreKind
@@ -191,6 +191,19 @@ class StagedCopy:
         if self._locate is None or name == Path():  # The root of the mirror keeps its present label.
             return None
         return self._policy.find_label(self._locate(name), self._tree.entries[name].mode)
+
+
+@contextmanager
+def pin_work_directory(root: Path) -> Iterator[Path]:
+    """Yield a pinned path to a mirror's work directory. Raise OSError unless only root can enter it.
+
+    The application's user may own the mirror's top directory, and can then replace its entries at any time.
+    """
+    with user_paths.pin_directory(root / WORK_DIRECTORY) as work:
+        status = work.stat()
+        if not user_paths.is_privileged(status.st_uid) or status.st_mode & 0o077:
+            raise PermissionError(errno.EPERM, "not a private directory of root", str(root / WORK_DIRECTORY))
+        yield work
 
 
 def delete_copy(directory: Path) -> None:

@@ -39,7 +39,7 @@ from agent.services.hosts.directories import (
     require_private,
 )
 from agent.services.hosts.removal import show
-from agent.system import leftovers
+from agent.system import leftovers, user_paths
 from agent.system.manual import page
 from recovery_kits.filesystem.mounts import read_mounts
 
@@ -47,7 +47,8 @@ RESERVE_BYTES = 100_000_000  # The copy must not fill a disk on which the agent 
 UNMOUNT_WAIT_S, UNMOUNT_POLL_INTERVAL_S = 5.0, 0.01
 # In a private mount namespace, this gives the empty directory beneath a mount to root.
 _SEAL_SCRIPT = (
-    'umount --lazy "$0"; mountpoint -q "$0" || [ "$(ls -A "$0")" ] || { chown 0 "$0"; chmod go-w "$0"; }'
+    'umount --lazy "$0"; cd -P "$0"; [ "$PWD" = "$0" ]; '
+    'mountpoint -q . || [ "$(ls -A)" ] || { chown 0 .; chmod go-w .; }'
 )
 
 
@@ -213,7 +214,8 @@ def discard(directories: Sequence[Directory]) -> None:
 
 def _delete(staging: Path) -> None:
     if staging.is_dir() and not staging.is_symlink():
-        shutil.rmtree(staging)
+        with user_paths.pin_parent(staging) as pinned:
+            shutil.rmtree(pinned)
 
 
 @host.step_errors()
@@ -248,15 +250,19 @@ def _exchange_entries(staging: Path, backup: Path) -> None:
     """Replace the entries of a mount point. `backup` exists once all of the old entries are in it."""
     target, partial = staging.parent, backup.with_name(f"{BACKUP_SUFFIX}-partial")
     if not backup.exists():
-        partial.mkdir(mode=0o700, exist_ok=True)
-        os.chown(partial, target.stat().st_uid, target.stat().st_gid)  # A database reads its whole directory.
+        with user_paths.pin_parent(partial) as new:
+            new.mkdir(mode=0o700, exist_ok=True)
+            owner = new.parent.stat()
+        with user_paths.pin_directory(partial) as created:
+            os.chown(created, owner.st_uid, owner.st_gid)  # A database reads its whole directory.
         for path in set(target.iterdir()) - {staging, partial, target / "lost+found"}:
-            path.rename(partial / path.name)
+            user_paths.rename(path, partial / path.name)
         _flush(target)
         rename(partial, backup)
     for path in list(staging.iterdir()):
-        path.rename(target / path.name)
-    staging.rmdir()
+        user_paths.rename(path, target / path.name)
+    with user_paths.pin_parent(staging) as emptied:
+        emptied.rmdir()
 
 
 def list_backups(directories: Sequence[Directory]) -> list[str]:

@@ -15,10 +15,12 @@ from agent.cli.guided import host
 from agent.cli.guided.protect.engines import ENGINES, find_units
 from agent.cli.guided.steps import StepError
 from agent.cli.guided.unprotect.records import Directory
+from agent.runtime.comparison.scope import has_trusted_links
+from agent.services.config_files import disk
+from agent.services.config_files.messages import FileState
 from agent.services.hosts.directories import make_private_parents
 from agent.services.hosts.removal import move_record_path
-from agent.system import file_labels, leftovers
-from agent.system.atomic_file import replace_file
+from agent.system import leftovers, user_paths
 from agent.system.documents import DamagedDocumentError, read_document
 from agent.system.programs import find_program
 from agent.system.stores import StoreKind
@@ -26,6 +28,7 @@ from recovery_kits.filesystem.mounts import read_mounts
 from recovery_kits.postgresql.installation import CONFIGS
 
 BACKUP_SUFFIX = ".before-unprotect"
+_NEW_DIRECTORY = FileState(user=str(os.geteuid()), group=str(os.getegid()), mode=0o755)
 _DISABLED = b"# Disabled by kage protect: "
 _DATA_DIRECTORY = re.compile(rb"^[ \t]*data_directory[ \t=]+'([^']+)'", re.MULTILINE)
 
@@ -42,6 +45,11 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
         """Return the copy that takes the database from `source` back to its unit."""
         config = self.config if self.kit == "postgresql" else None
         target = Path(self.data).resolve()
+        if not has_trusted_links(Path(self.data)) and not _has_same_owner(target, source):
+            raise StepError(
+                f"a user's symbolic link leads from {self.data} to {target}, which belongs to another user",
+                "remove that link, and run the same command again; nothing was changed",
+            )
         return Directory(
             source=str(source),
             target=str(target),
@@ -72,36 +80,52 @@ def restore_postgresql_config(data: Path, config: Path) -> None:
     """Move the settings that are still in a data directory back to the directory of `config`."""
     names = {path.relative_to(config.parent) for path in config.parent.rglob("*")}
     names |= {path.relative_to(data) for pattern in ("*.conf", "conf.d/*") for path in data.glob(pattern)}
+    owner = user_paths.find_owner(data)
     is_in_place = config.parent.resolve() == data
     for name in [Path("postgresql.conf")] if is_in_place else sorted(names - {Path("postgresql.auto.conf")}):
         source, target = data / name, config if name == Path("postgresql.conf") else config.parent / name
         if not source.is_file() or source.is_symlink():
             continue
-        text, info = source.read_bytes().replace(_DISABLED, b""), source.stat()
-        if not target.exists() or target.read_bytes() != text:
-            if target.exists():
-                _back_up(target)
-            file_labels.make_directories(target.parent, 0o755)
-            replace_file(target, text, mode=stat.S_IMODE(info.st_mode))
-        os.chown(target, info.st_uid, info.st_gid, follow_symlinks=False)
+        with user_paths.acting_as(owner), user_paths.open_file(source) as file:
+            text, info = file.read().replace(_DISABLED, b""), os.fstat(file.fileno())
+        with suppress(PermissionError):  # A user's link is replaced instead of its target.
+            target = user_paths.resolve(target)
+        is_file = target.is_file() and not target.is_symlink()
+        if is_file and user_paths.read_bytes(target) != text:
+            _back_up(target)
+        state = FileState(user=str(info.st_uid), group=str(info.st_gid), mode=stat.S_IMODE(info.st_mode))
+        disk.write_file(target, state, text, dict.fromkeys(map(str, target.parents), _NEW_DIRECTORY))
         if not is_in_place:
-            source.unlink()
+            user_paths.call_as(owner, source.unlink)
 
 
 def _back_up(file: Path) -> None:
     """Copy a file to the main private directory, because its own filesystem may be the database's volume."""
-    backup, info = leftovers.unused_path(file, BACKUP_SUFFIX, leftovers.MAIN_DIRECTORY), file.stat()
+    backup = leftovers.unused_path(file, BACKUP_SUFFIX, leftovers.MAIN_DIRECTORY)
     make_private_parents(backup)
-    shutil.copy2(file, backup)
+    with user_paths.open_file(file) as opened:
+        shutil.copy2(f"/proc/self/fd/{opened.fileno()}", backup)
+        info = os.fstat(opened.fileno())
     os.chown(backup, info.st_uid, info.st_gid)
+
+
+def _has_same_owner(path: Path, data: Path) -> bool:
+    """Return whether the owner of `data` has a directory, or the nearest parent of one that is missing."""
+    real = path.resolve()
+    existing = next(item for item in (real, *real.parents) if item.exists())
+    return existing.stat().st_uid == data.stat().st_uid
 
 
 def _find_debian_cluster(data: Path) -> Origin | None:
     """Return the cluster whose data directory the moved postgresql.conf still names in a comment."""
     with suppress(FileNotFoundError):
-        former = _DATA_DIRECTORY.findall((data / "postgresql.conf").read_bytes().replace(_DISABLED, b""))
+        former = _DATA_DIRECTORY.findall(
+            user_paths.read_bytes(data / "postgresql.conf").replace(_DISABLED, b"")
+        )
         for config in sorted(CONFIGS.glob("*/*/postgresql.conf")):
-            if former and _DATA_DIRECTORY.findall(config.read_bytes()) == former:
+            is_match = former and _DATA_DIRECTORY.findall(user_paths.read_bytes(config)) == former
+            # The database's user can write both files, and so choose the directory that would be replaced.
+            if is_match and _has_same_owner(Path(os.fsdecode(former[-1])), data):
                 unit = f"postgresql@{config.parts[-3]}-{config.parts[-2]}.service"
                 return Origin(kit="postgresql", unit=unit, data=os.fsdecode(former[-1]), config=str(config))
     return None

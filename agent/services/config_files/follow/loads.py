@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from agent.decoding import decode_json
-from agent.system import procfs
+from agent.system import procfs, user_paths
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.linux.processes import user_of
 from recovery_kits.linux.users import as_user
@@ -138,7 +138,10 @@ async def _inspect_apache(run: Run, instance: Instance, program: _Program, after
 async def _inspect_postgresql(run: Run, instance: Instance, program: _Program, _after: float) -> Reload:
     """Ask the server, which also knows of `pg_reload_conf()`, and parses the current files for its views."""
     data = Path(f"/proc/{instance.main_pid}/cwd")
-    lines = (await asyncio.to_thread((data / "postmaster.pid").read_text)).splitlines()
+    text = await asyncio.to_thread(
+        user_paths.call_as, program.user, user_paths.read_text, data / "postmaster.pid"
+    )
+    lines = text.splitlines()
     port, directory = (line.strip() for line in lines[3:5])
     client = (str(program.path.with_name("psql")), "-h", directory or "localhost", "-p", port)
     options = ("-U", program.user, "-d", "postgres", "-XwAtq", f"--command={_POSTGRESQL_QUERY}")
