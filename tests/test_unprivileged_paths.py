@@ -22,7 +22,7 @@ from agent.cli.guided.unprotect import data, moved_database
 from agent.executor.restore_gate import MARKER, WORK_DIRECTORY
 from agent.process.runner import Runner
 from agent.runtime.comparison.file_facts import read_facts
-from agent.runtime.comparison.links import read_settings
+from agent.runtime.comparison.links import find_included_files, read_settings
 from agent.services.diagnosis import logs
 from agent.services.hosts import directories, system
 from agent.system.pem import converted_pem
@@ -63,6 +63,13 @@ def test_reader_follows_link_of_user_only_to_a_file_of_that_user(
     with suppress(PermissionError):
         text = read(plant_link(scene.home / "bad", scene.secret))
     assert text == ""
+
+
+def test_settings_include_only_files_that_their_owner_can_read(scene: Scene) -> None:
+    own = create(scene.home / "own.conf", "")
+    settings = create(scene.home / "main.conf", f"include {own}\ninclude {scene.secret}\n")
+    assert find_included_files([settings]) == {own}
+    assert find_included_files([give(settings, "root")]) == {own, scene.secret}
 
 
 def read_logs(run: logs.Run, *locations: Path, user: str = "") -> list[str]:

@@ -379,7 +379,11 @@ class DatabaseKit(
             return None
         directories = await self._list_directories(installed)
         others = await asyncio.to_thread(
-            lambda: [path for path in directories if not is_stock_directory(path, self.stock_directories)]
+            lambda: [
+                path
+                for path in directories
+                if not is_stock_directory(path, installed.user, self.stock_directories)
+            ]
         )
         if others and self._unit:
             others = await self._unit.drop_created(others)

@@ -219,9 +219,14 @@ def waits_for_disk(server_processes: Collection[Process]) -> bool:
     return False
 
 
-def is_stock_directory(path: Path, stock: Collection[Path]) -> bool:
-    """Return whether a path is at or below one of a distribution's own directories, which `stock` lists."""
-    return any(map(Path(os.path.realpath(path)).is_relative_to, stock))
+def is_stock_directory(path: Path, user: str, stock: Collection[Path]) -> bool:
+    """Return whether a path is one of the directories in `stock`, or inside one that `user` gets."""
+    real = Path(os.path.realpath(path))
+    return real in stock or any(
+        not directory.exists() or directory.stat().st_uid == pwd.getpwnam(user).pw_uid
+        for directory in stock
+        if real.is_relative_to(directory)
+    )
 
 
 def make_directory(path: Path, user: str, stock: Collection[Path] = ()) -> None:
@@ -231,7 +236,8 @@ def make_directory(path: Path, user: str, stock: Collection[Path] = ()) -> None:
     must be directly in a directory of root, and gives them to the user.
     """
     for directory in stock:
-        if os.geteuid() == 0 and is_stock_directory(path, [directory]) and not os.path.lexists(directory):
+        is_missing = not os.path.lexists(directory)
+        if is_missing and os.geteuid() == 0 and is_stock_directory(path, user, [directory]):
             account = pwd.getpwnam(user)
             file_labels.make_directories(directory, 0o755)
             os.chown(directory, account.pw_uid, account.pw_gid)

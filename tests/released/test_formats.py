@@ -56,7 +56,7 @@ ADDED_FIELDS = {
     "pool-order": {"why", "vacate"},
     "pool-report": {"vacates", "maintenance", "conditions", "command_values"},
     "pool-show": {"drain", "in_maintenance", "maintenance"},
-    "takeover-needs": {"path", "phrase"},
+    "takeover-needs": {"path", "phrase", "directories"},
 }
 ZLIB_HEADER = b"x"  # No JSON document begins with it.
 

@@ -154,10 +154,18 @@ def find_included_files(settings: Iterable[Path]) -> set[Path]:
         remaining -= len(text)
         for name in _INCLUDE.findall(text):
             path = Path(os.path.normpath(file.parent / name))
-            if path not in included and os.path.isfile(path):  # noqa: PTH113 (it never raises)
+            if path not in included and _may_include(file, path):
                 included.add(path)
                 pending.append(path)
     return included
+
+
+def _may_include(settings: Path, path: Path) -> bool:
+    """Return whether `path` is a file that the owner of `settings`, who has chosen it, can read."""
+    with suppress(OSError, ValueError), user_paths.acting_as(settings.stat().st_uid):
+        user_paths.open_file(path).close()
+        return True
+    return False
 
 
 def _reading_order(file: Path) -> tuple[bool, bool, str]:

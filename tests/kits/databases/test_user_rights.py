@@ -16,6 +16,7 @@ from agent.executor.factory import KitFactory
 from agent.executor.takeover import TakeoverVerifier
 from agent.system import tmpfiles
 from recovery_kits.contract import Check, KitError
+from recovery_kits.databases.server import is_stock_directory
 from recovery_kits.databases.unit import ServerUnit
 from recovery_kits.registry import kits
 from recovery_kits.testing import tools
@@ -24,7 +25,7 @@ from tests.kits.databases.servers import Database, Mariadb, Postgresql
 from tests.kits.databases.test_takeover import kit_of, needs_of
 from tests.support.capabilities import MOUNTS, ROOT, installed, needs
 from tests.support.small_cluster import cluster_toml
-from tests.support.unprivileged import SECRET, Scene, give, plant_link, scene
+from tests.support.unprivileged import SECRET, USER, Scene, give, plant_link, scene
 
 __all__ = ["scene"]
 pytestmark = needs(ROOT)
@@ -207,3 +208,9 @@ def test_directory_that_the_unit_creates_is_not_needed() -> None:
     ]
     unit = ServerUnit("db.service", tools(show))  # type: ignore[arg-type]
     assert asyncio.run(unit.drop_created(wanted)) == wanted[-2:]
+
+
+def test_directory_inside_a_stock_directory_of_another_user_is_needed(scene: Scene) -> None:
+    stock = [scene.home, scene.closed, scene.top / "missing"]
+    assert all(is_stock_directory(path, USER, stock) for path in stock)
+    assert [is_stock_directory(path / "stats", USER, stock) for path in stock] == [True, False, True]
