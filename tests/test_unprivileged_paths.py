@@ -29,11 +29,12 @@ from agent.system.pem import converted_pem
 from recovery_kits.filesystem import kit as filesystem
 from recovery_kits.haproxy.certificates import pem
 from recovery_kits.linux.script_checks import script_findings
+from tests.cli.guided.conftest import private_directory
 from tests.support.capabilities import ROOT, needs
 from tests.support.unprivileged import SECRET, USER, Scene, give, plant_link, scene
 
-__all__ = ["scene"]
-pytestmark = needs(ROOT)
+__all__ = ["private_directory", "scene"]
+pytestmark = [needs(ROOT), pytest.mark.usefixtures("private_directory")]
 
 
 def create(path: Path, text: str | None = None) -> Path:
