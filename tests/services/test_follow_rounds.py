@@ -15,6 +15,7 @@ import pytest
 
 from agent.core.effects import Kind
 from agent.core.phrases import message
+from agent.core.protocol_version import CURRENT_VERSION
 from agent.runtime import readiness_schedule
 from agent.runtime.comparison import differences, needs
 from agent.runtime.comparison.directions import describe_activation
@@ -288,7 +289,8 @@ async def test_rule_for_certificates_causes_no_false_difference_in_a_mixed_clust
             nodes.write(node, main=OLD_CA + NEW_CA, old=(own.pem + own.key).decode())
         current = needs.CERTIFICATE_RULE_VERSION
         replies = []
-        for version in (current + 1, current, current + 1):  # A higher one makes the peer an older agent.
+        future = CURRENT_VERSION + 1  # This makes the peer an older agent.
+        for version in (future, current, future):
             monkeypatch.setattr(needs, "CERTIFICATE_RULE_VERSION", version)
             assert await nodes.findings() == {}
             replies.append(await nodes.standby.rpc.call(ME, needs.GET_NEEDS, NAME))
