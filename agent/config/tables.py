@@ -592,7 +592,11 @@ class LimitsTable:
         ActionTimeout, Meta(description="Timeout for bringing the resource in service.")
     ] = Limits.restore_ms
     remove_ms: Annotated[
-        ActionTimeout, Meta(description="Timeout for taking the resource out of service.")
+        ActionTimeout,
+        Meta(
+            description="Timeout for taking the resource out of service. Unless it is set, the planned stop "
+            "of a healthy unit, container or database may take up to an hour."
+        ),
     ] = Limits.remove_ms
     quick_check_ms: Annotated[
         ActionTimeout, Meta(description="Timeout for one health check of the resource.")

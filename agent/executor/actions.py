@@ -334,7 +334,8 @@ class ActionRunner:
         request = running.request
         if running.deadline_s <= now_s < (granted_s := self._overtime.granted_until_s(request.tag)):
             running.deadline_s = min(granted_s, now_s + request.limit_ms / 1_000 / SAMPLES_PER_TIMEOUT)
-            running.progress = f"still working after {now_s - running.started_s:.0f} s"
+            activity = "stopping" if request.action in REMOVALS else "working"
+            running.progress = f"still {activity} after {now_s - running.started_s:.0f} s"
             self._overtime.announce(request)
         return running.deadline_s - now_s
 

@@ -1,17 +1,17 @@
-"""Lets a start, or the planned stop of a healthy application, outlast its default timeout while it works.
+"""Lets a start, or the planned stop of a healthy application, outlast its default timeout.
 
-The application is observed from half of the timeout on, so an ordinary action costs nothing. Each sign of
-progress then grants another half of the timeout. The unit or the container enforces its own limit.
+A kit that obeys its supervisor's stop timeout gets the longest time for a planned stop at once. Any other
+action is observed from half of its timeout on, so an ordinary action costs nothing. Each sign of progress
+then grants another half of the timeout. The unit or the container enforces its own limit.
 
 Invariants:
 - A timeout that the configuration sets is never prolonged, and neither is an action after a lost lease.
+- The planned stop of a healthy unit needs no progress, because a quiet unit may still have data to save.
+- For any other planned stop, any activity of the application is enough, because killing it loses data.
 - A start needs disk I/O or a request for more time, because a process that spins also uses the CPU.
-- For a stop, any activity of the application is enough, because killing it loses data. The exception is the
-  timer of an idle unit that has neither a stop timeout nor storage that moves.
-- A unit is idle only on evidence: once it may have passed any data on, it never is.
 - The disk I/O of a recovered server that answers clients, but not its check, is only its access log.
 - An application that answers 503 must read far more than it writes, because it may be serving other pages.
-- An action without progress times out exactly as it would without this module.
+- An action that needs progress and shows none times out exactly as it would without this module.
 """
 
 from __future__ import annotations
@@ -22,11 +22,10 @@ import time
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 
-from agent.config.model import Config, ResourceSetup
 from agent.core.context import NodeContext
 from agent.core.effects import Kind, Notice, Severity, StartAction, notify
 from agent.core.enums import REMOVALS, Action, Outcome
-from agent.core.ids import HierarchyId, Tag
+from agent.core.ids import Tag
 from agent.core.phrases import Phrase, message
 from agent.core.policy import planned_work
 from agent.core.resources.machine import HierarchyMachine
@@ -35,8 +34,6 @@ from agent.executor.terminations import TerminationLog
 from agent.executor.work_meter import Work, WorkMeter
 from agent.system.clock import boottime_ms
 from agent.system.conditions import Conditions
-from recovery_kits import registry
-from recovery_kits.linux.output_watch import OutputWatch
 from recovery_kits.sdk.bystanders import Bystander
 from recovery_kits.sdk.traces import LeavesTraces, Traces
 from recovery_kits.sdk.workload import PlannedStops, ShowsWorkload
@@ -48,36 +45,17 @@ MIN_LOG_INTERVAL_S = 2.0
 MAX_LOG_INTERVAL_S = 30.0
 SLOW_STOP_S = 8.0  # From then on, the status and the waiting command show a planned stop.
 MIN_DISK_BYTES = 1 << 20  # Less than this in half of a timeout may be only the log of a retry loop.
-MIN_CPU_SHARE = 0.02  # An idle process stays below this with its timers.
 MIN_LOAD_RATIO = 10  # An application that loads reads this many bytes from disk for each one that it writes.
 _STARTS = frozenset({Action.RESTORE, Action.RECOVER})
-
-
-def ignores_timers(config: Config, name: HierarchyId) -> bool:
-    """Return whether a hierarchy has the defaults of 0.7, and no resource that may provide storage."""
-    if name not in config.with_0_7_defaults:
-        return False
-    resources = next(spec.resources for spec in config.cluster.hierarchies if spec.name == name)
-    return not any(_may_provide_storage(config.resources[resource.tag]) for resource in resources)
-
-
-def _may_provide_storage(setup: ResourceSetup) -> bool:
-    if setup.kit == "systemd":
-        return any(parameters.unit.endswith(".mount") for parameters in setup.parameters.values())
-    return not {"disks", "files"}.isdisjoint(registry.kits()[setup.kit].brings)
 
 
 class ProgressWatch:
     """The search for signs of progress in one start or planned stop."""
 
-    def __init__(self, action: Action, *, ignores_timers: bool = False) -> None:
-        """Create the watch. With `ignores_timers`, an idle unit without a stop timeout makes no progress."""
+    def __init__(self, action: Action) -> None:
         self.sees_all_work = False  # Whether the last sample found processes, none of them a stop command.
         self._action = action
-        self._ignores_timers = ignores_timers
-        self._sampled_at_s = time.monotonic()
         self._meter = WorkMeter()
-        self._output = OutputWatch()
         self._disk_bytes = 0  # The disk I/O since the last sign of progress.
         self._loaded_bytes = 0  # The reads since then that the application's output does not explain.
 
@@ -90,21 +68,12 @@ class ProgressWatch:
         self.sees_all_work = bool(workload.pids) and not workload.command_pids
         if needs_loading:
             return self._has_loaded(work)
-        is_stop = self._action in REMOVALS
-        is_idle = self._is_idle(work) and self._ignores_timers and workload.lacks_stop_timeout
-        if is_idle and is_stop:
-            await asyncio.to_thread(self._output.inspect, self._meter.application_pids)
         self._disk_bytes += 0 if ignores_disk else work.disk_bytes
         if self._disk_bytes >= MIN_DISK_BYTES:
             self._disk_bytes = 0
             return True
-        is_active = work.awaits_disk or (work.cpu_ns > 0 and (self._output.may_send or not is_idle))
-        return workload.has_requested_time or (is_stop and is_active)
-
-    async def close(self) -> None:
-        """Release the counters that the samples of a stop may have attached to the application."""
-        if self._ignores_timers and self._action in REMOVALS:
-            await asyncio.shield(asyncio.to_thread(self._output.close))
+        is_active = work.awaits_disk or work.cpu_ns > 0
+        return workload.has_requested_time or (self._action in REMOVALS and is_active)
 
     def _has_loaded(self, work: Work) -> bool:
         """Return whether the application has read enough data that it has not passed on to its clients."""
@@ -114,26 +83,23 @@ class ProgressWatch:
         self._loaded_bytes = 0
         return True
 
-    def _is_idle(self, work: Work) -> bool:
-        """Return whether a sample shows neither writes, nor a wait for a disk, nor appreciable CPU time."""
-        elapsed_s = time.monotonic() - self._sampled_at_s
-        self._sampled_at_s += elapsed_s
-        is_computing = work.cpu_ns / 1e9 >= MIN_CPU_SHARE * elapsed_s
-        return not (work.disk_bytes or work.written_bytes or work.is_blocked or is_computing)
-
 
 @dataclass
 class _WatchedAction:
     """A running start or stop. Times are in seconds on the event loop's clock."""
 
     request: StartAction
-    max_ms: int = 0  # The longest that progress may prolong the action, or 0.
+    max_ms: int = 0  # The longest time to which the action may be prolonged, or 0.
     is_planned_stop: bool = False
+    has_failed_check: bool = False  # Whether the last check of the resource or of a dependency had failed.
+    awaits_supervisor: bool = False  # Whether the stop continues without progress.
+    started_time: float = 0.0  # The Unix time at which a planned stop began.
+    own_limit_s: float = math.inf  # The duration after which the supervisor ends that stop, if known.
     is_kill_reported: bool = False
     is_prolonged: bool = False
     is_watched: bool = False  # Whether a lack of progress proves that the application is idle.
     progress_until_s: float = -math.inf  # The end of the time that the last sign of progress has earned.
-    granted_until_s: float = -math.inf  # That time, limited by `max_ms`.
+    granted_until_s: float = -math.inf  # The end of the overtime, which `max_ms` limits.
 
 
 def _format_time(unix_time: float) -> str:
@@ -152,13 +118,8 @@ class Overtime(PlannedStops):
     """The extra time of this node's running starts and stops."""
 
     def __init__(
-        self,
-        conditions: Conditions | None = None,
-        emit: Callable[[Notice], object] = lambda _notice: None,
-        *,
-        ignores_timers: Callable[[HierarchyId], bool] = lambda _name: False,
+        self, conditions: Conditions | None = None, emit: Callable[[Notice], object] = lambda _notice: None
     ) -> None:
-        self._ignores_timers = ignores_timers
         # Returns the masked line that an application has logged since a time, or "". It raises no exception.
         self.read_last_message: Callable[[Tag, Traces, float], Awaitable[str]] = _read_no_message
         self._conditions = conditions or Conditions(emit)
@@ -166,6 +127,8 @@ class Overtime(PlannedStops):
         self._context: NodeContext | None = None
         self._actions = dict[Tag, _WatchedAction]()
         self._unstarted = set[Tag]()  # The resources whose last start has not succeeded.
+        # The resources whose last check has failed. The core forgets that if an operator stops the resource.
+        self._failing = set[Tag]()
         self._last_messages = dict[Tag, str]()  # Each lasts from a slow stop through its forced stop.
         self._idle = set[Tag]()  # The resources whose stop has just timed out without any progress.
         self._terminations = TerminationLog(emit)
@@ -189,16 +152,22 @@ class Overtime(PlannedStops):
             self._unstarted.add(tag)
             self._actions[tag] = _WatchedAction(request, request.most_ms if spec.may_prolong_start else 0)
         elif request.action in REMOVALS and planned_work.stops_resource(self._context, machine, tag):
-            needed = (machine.state.resources[other] for other in (tag, *machine.dependencies(tag)))
-            is_healthy = tag not in self._unstarted and not any(record.failed_why for record in needed)
+            needed = (tag, *machine.dependencies(tag))
+            has_failed = any(machine.state.resources[other].failed_why for other in needed)
+            is_healthy = tag not in self._unstarted and not has_failed
             may_prolong = request.action is Action.REMOVE and is_healthy and spec.may_prolong_stop
             max_ms = spec.max_stop_ms if may_prolong else 0
-            self._actions[tag] = _WatchedAction(request, max_ms, is_planned_stop=True)
+            self._actions[tag] = _WatchedAction(
+                request, max_ms, is_planned_stop=True, has_failed_check=not self._failing.isdisjoint(needed)
+            )
 
     def finish(self, request: StartAction, outcome: Outcome) -> None:
         """Forget a finished action, and end its condition."""
         if outcome is Outcome.OK:
             self._unstarted.discard(request.tag)
+            self._failing.discard(request.tag)
+        elif outcome is Outcome.FAILED and request.action is Action.CHECK:
+            self._failing.add(request.tag)
         if (action := self._actions.pop(request.tag, None)) is None:
             return
         self._conditions.clear(Kind.ACTION_PROLONGED, request.tag)
@@ -212,19 +181,19 @@ class Overtime(PlannedStops):
         return action is not None and action.is_planned_stop and action.request.action is Action.REMOVE
 
     def may_continue(self, tag: str) -> bool:
-        """Return whether a resource is in a planned stop that its activity may prolong."""
+        """Return whether a resource is in a planned stop that may outlast its timeout."""
         action = self._actions.get(Tag(tag))
         return action is not None and action.is_planned_stop and self.may_prolong(Tag(tag))
 
     def may_prolong(self, tag: Tag) -> bool:
-        """Return whether progress may prolong the running action of a resource."""
+        """Return whether the running action of a resource may outlast its timeout."""
         action = self._actions.get(tag)
         if action is None or not action.max_ms or (machine := self._find_machine(action.request)) is None:
             return False
         return machine.state.harmless_by is None and not machine.state.ending
 
     def granted_until_s(self, tag: Tag) -> float:
-        """Return the loop time until which progress has prolonged the running action of a resource."""
+        """Return the loop time until which the running action of a resource has been prolonged."""
         return self._actions[tag].granted_until_s if self.may_prolong(tag) else -math.inf
 
     def report_kill(self, tag: str) -> None:
@@ -250,19 +219,18 @@ class Overtime(PlannedStops):
                     self._terminations.add(name, processes)
 
     def announce(self, request: StartAction) -> None:
-        """Show in the status of every node that an action has outlasted its timeout."""
-        tag = request.tag
-        is_stop = request.action in REMOVALS
-        text = message("stop-prolonged", tag=tag) if is_stop else message("start-prolonged", tag=tag)
-        if line := self._last_messages.get(tag):
-            text = message("stop-prolonged-logged", tag=tag, why=line)
-        action = self._actions[tag]
+        """Show in the status of every node that an action has outlasted its timeout.
+
+        A stop that needs no progress may be stuck, so its event is an alarm.
+        """
+        action = self._actions[request.tag]
         self._conditions.set(
             Kind.ACTION_PROLONGED,
-            tag,
-            text,
+            request.tag,
+            self._describe_overtime(action),
             hierarchy=request.hierarchy,
-            tag=tag,
+            tag=request.tag,
+            severity=Severity.ALARM if action.awaits_supervisor else None,
             announce=not action.is_prolonged,
         )
         action.is_prolonged = True
@@ -276,7 +244,7 @@ class Overtime(PlannedStops):
         *,
         may_be_loading: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Grant time for the progress of a resource's action, except while `is_exempt`, until cancelled.
+        """Grant overtime to a resource's action. Progress earns none while `is_exempt`.
 
         `serves_only_others` returns whether the application answers clients while its health check hangs.
         `may_be_loading` returns whether only the loading of data counts as progress.
@@ -286,56 +254,73 @@ class Overtime(PlannedStops):
         clock = asyncio.get_running_loop().time
         timeout_s = request.limit_ms / 1_000
         latest_s = clock() + action.max_ms / 1_000
-        progress = ProgressWatch(request.action, ignores_timers=self._ignores_timers(request.hierarchy))
+        if action.is_planned_stop and kit.obeys_stop_timeout and not action.has_failed_check:
+            action.awaits_supervisor = True
+            action.granted_until_s = latest_s
+            return
+        progress = ProgressWatch(request.action)
         await asyncio.sleep(timeout_s / 2)
-        try:
-            while True:
-                is_only_logging = request.action is Action.RECOVER and await serves_only_others()
-                has_progressed = await progress.has_progressed(
-                    kit, ignores_disk=is_only_logging, needs_loading=may_be_loading()
-                )
-                action.is_watched = progress.sees_all_work
-                if has_progressed and not is_exempt():
-                    action.progress_until_s = clock() + timeout_s / 2
-                    action.granted_until_s = min(action.progress_until_s, latest_s)
-                await asyncio.sleep(timeout_s / SAMPLES_PER_TIMEOUT)
-        finally:
-            await progress.close()
+        while True:
+            is_only_logging = request.action is Action.RECOVER and await serves_only_others()
+            has_progressed = await progress.has_progressed(
+                kit, ignores_disk=is_only_logging, needs_loading=may_be_loading()
+            )
+            action.is_watched = progress.sees_all_work
+            if has_progressed and not is_exempt():
+                action.progress_until_s = clock() + timeout_s / 2
+                action.granted_until_s = min(action.progress_until_s, latest_s)
+            await asyncio.sleep(timeout_s / SAMPLES_PER_TIMEOUT)
 
     async def follow_stop(self, tag: Tag, kit: ShowsWorkload) -> None:
-        """Track the last message of a planned stop, and show the stop once it is slow, until cancelled."""
+        """Track the last message and the deadline of a planned stop, and show both once the stop is slow."""
         action = self._actions[tag]
-        since = time.time()
+        action.started_time = time.time()
         started_s = time.monotonic()
         due_s = MIN_LOG_INTERVAL_S
         while True:
             await asyncio.sleep(started_s + due_s - time.monotonic())
             if isinstance(kit, LeavesTraces):
-                line = await self.read_last_message(tag, kit.traces(), since)
+                line = await self.read_last_message(tag, kit.traces(), action.started_time)
                 self._last_messages[tag] = line or self._last_messages.get(tag, "")
-            if due_s >= SLOW_STOP_S and not action.is_prolonged:
-                own_limit_s = (await kit.find_workload(Action.REMOVE)).stop_deadline_s - started_s
-                self._show_slow_stop(action, self._predict_end(action.request, since, own_limit_s))
+            if due_s >= SLOW_STOP_S:
+                action.own_limit_s = (await kit.find_workload(Action.REMOVE)).stop_deadline_s - started_s
+                self._show_slow_stop(action)
             due_s += min(due_s, MAX_LOG_INTERVAL_S)
 
-    def _predict_end(self, request: StartAction, since: float, own_limit_s: float) -> Phrase:
-        """Describe the end of a stop that began at the Unix time `since`, given its supervisor's limit."""
-        limit_s = request.limit_ms / 1_000
+    def _predict_end(self, action: _WatchedAction) -> Phrase:
+        """Describe when and how a planned stop will end if the application does not exit."""
+        request = action.request
+        may_prolong = self.may_prolong(request.tag)
+        limit_s = (action.max_ms if action.awaits_supervisor and may_prolong else request.limit_ms) / 1_000
         # An application that has outlived its supervisor's limit has asked for more time.
-        if time.time() - since < own_limit_s < limit_s:
-            return message("kill-at-own-timeout", when=_format_time(since + own_limit_s))
+        if time.time() - action.started_time < action.own_limit_s < limit_s:
+            return message("kill-at-own-timeout", when=_format_time(action.started_time + action.own_limit_s))
         machine = self._find_machine(request)
         is_forced = machine is not None and machine.state.goal is Goal.DOWN  # A single resource never is.
-        text = message(
-            "kill-at-timeout" if is_forced else "stop-times-out", when=_format_time(since + limit_s)
-        )
-        return message("unless-working", what=text) if self.may_prolong(request.tag) else text
+        when = _format_time(action.started_time + limit_s)
+        text = message("kill-at-timeout" if is_forced else "stop-times-out", when=when)
+        return message("unless-working", what=text) if may_prolong and not action.awaits_supervisor else text
 
-    def _show_slow_stop(self, action: _WatchedAction, prediction: Phrase) -> None:
+    def _describe_overtime(self, action: _WatchedAction) -> Phrase:
+        """Describe an action that has outlasted its timeout, and how the operator can end it."""
+        tag = action.request.tag
+        line = self._last_messages.get(tag)
+        if not action.is_planned_stop:
+            return message("start-prolonged", tag=tag)
+        if action.awaits_supervisor and line:
+            return message("stop-awaited-logged", tag=tag, line=line, then=self._predict_end(action))
+        if action.awaits_supervisor:
+            return message("stop-awaited", tag=tag, then=self._predict_end(action))
+        if line:
+            return message("stop-prolonged-logged", tag=tag, why=line)
+        return message("stop-prolonged", tag=tag)
+
+    def _show_slow_stop(self, action: _WatchedAction) -> None:
         """Show a stop that is within its timeout, without an event and without lowering the health state."""
         if action.is_prolonged:
             return
         tag = action.request.tag
+        prediction = self._predict_end(action)
         text = message("stop-slow", tag=tag, then=prediction)
         if line := self._last_messages.get(tag):
             text = message("stop-slow-logged", tag=tag, why=line, then=prediction)

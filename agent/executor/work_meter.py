@@ -24,7 +24,6 @@ class Work(NamedTuple):
     disk_bytes: int = 0
     awaits_disk: bool = False  # Whether a thread waits for a working disk. A long fsync advances no counter.
     written_bytes: int = 0  # The output, also to a tmpfs, a pipe or a TCP connection.
-    is_blocked: bool = False  # Whether a thread waits for a disk, even for one that completes nothing.
     read_bytes: int = 0  # The part of `disk_bytes` that was read.
 
 
@@ -33,7 +32,6 @@ class WorkMeter:
 
     def __init__(self) -> None:
         self._previous: dict[int, Work] | None = None
-        self.application_pids = set[int]()  # The processes at that sample, without the stop commands.
         self._flushed_pages = 0
         self._sent_bytes: dict[int, int] | None = None  # by the inode of each TCP socket
 
@@ -48,7 +46,6 @@ class WorkMeter:
         self._flushed_pages = flushed_pages
         previous = self._previous or current
         self._previous = current
-        self.application_pids = current.keys() - commands
         cpu_ns = disk_bytes = 0
         written_bytes = 0
         read_bytes = 0
@@ -60,9 +57,9 @@ class WorkMeter:
                 cpu_ns += max(0, work.cpu_ns - before.cpu_ns)
                 written_bytes += max(0, work.written_bytes - before.written_bytes)
         # Both counters include what a process has sent with write(2).
-        written_bytes = max(written_bytes, self._measure_sent(self.application_pids))
+        written_bytes = max(written_bytes, self._measure_sent(current.keys() - commands))
         is_blocked = any(work.awaits_disk for work in current.values())
-        return Work(cpu_ns, disk_bytes, is_flushing and is_blocked, written_bytes, is_blocked, read_bytes)
+        return Work(cpu_ns, disk_bytes, is_flushing and is_blocked, written_bytes, read_bytes)
 
     def _measure_sent(self, pids: Collection[int]) -> int:
         """Return how much the processes have sent on their open TCP connections since the previous call."""

@@ -57,7 +57,7 @@ from agent.executor.executor import KitExecutor
 from agent.executor.factory import KitFactory
 from agent.executor.fault_injection import FaultInjector
 from agent.executor.health_checks import HealthMonitor
-from agent.executor.overtime import Overtime, ignores_timers
+from agent.executor.overtime import Overtime
 from agent.executor.probe import address_findings, build_probes
 from agent.executor.replicas import InSyncSets
 from agent.executor.standby_records import StandbyRecords
@@ -207,9 +207,7 @@ class Agent:
         self._agreements = InSyncSets(self.feed, boottime_ms)
         self._kits = self._make_kits(runtime_dir)
         self.flows = self._kits.flows
-        self._kits.planned_stops = self.overtime = Overtime(
-            self.conditions, self.notices.add, ignores_timers=lambda name: ignores_timers(self.config, name)
-        )
+        self._kits.planned_stops = self.overtime = Overtime(self.conditions, self.notices.add)
         self._standbys = StandbyRecords(runtime_dir / "standby", lambda: self.config)
         self.external = ExternalRequests(me, config, boottime_ms, self.feed, platform=platform)
         self.self_fence_timers = SelfFenceTimers(

@@ -166,12 +166,6 @@ def has_blocked_thread(process: ProcessId) -> bool:
     return False
 
 
-def read_system_call(thread: int) -> int | None:
-    """Return the number of the system call in which a thread sleeps, or None if it sleeps in none."""
-    number = _read_records(_locate(thread, "syscall")).partition(b" ")[0]
-    return int(number) if number.isdigit() else None
-
-
 def read_fields(process: ProcessId, name: str) -> dict[str, str]:
     """Return the values in a file of `KEY: VALUE` lines, such as `status`, `io` or `fdinfo/3`.
 

@@ -14,13 +14,6 @@ import signal
 # These numbers are the same on all architectures. glibc has functions for the calls only since version 2.36.
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
 _MFD_CLOEXEC, _RWF_NOWAIT = 1, 8  # From linux/memfd.h and linux/fs.h.
-_FSOPEN = 430
-_FSCONFIG = 431
-_FSMOUNT = 432
-_FS_CLOEXEC = 1  # Both FSOPEN_CLOEXEC and FSMOUNT_CLOEXEC in linux/mount.h.
-_FSCONFIG_CREATE = 6
-_PERF_EVENT_OPEN = {"x86_64": 298, "aarch64": 241}  # This number depends on the architecture.
-_PERF_CLOEXEC = 8
 
 
 def pidfd_open(pid: int) -> int:
@@ -55,23 +48,6 @@ def read_cached(file: int, size: int) -> bytes:
     memory = (ctypes.c_char * size).from_buffer(buffer)
     iovec = (ctypes.c_size_t * 2)(ctypes.addressof(memory), size)
     return bytes(buffer[: _call_libc("preadv2", file, ctypes.addressof(iovec), 1, 0, _RWF_NOWAIT)])
-
-
-def perf_event_open(attributes: bytes, thread: int) -> int:
-    """Return the descriptor of a counter that follows a thread. Raise ProcessLookupError if it has exited."""
-    if (number := _PERF_EVENT_OPEN.get(os.uname().machine)) is None:
-        raise OSError(errno.ENOSYS, "the number of perf_event_open is unknown for this architecture")
-    return _call_libc("syscall", number, attributes, thread, -1, -1, _PERF_CLOEXEC)
-
-
-def mount_detached(filesystem: str) -> int:
-    """Return a descriptor for the root of a virtual filesystem, which appears in no mount table."""
-    context = _call_libc("syscall", _FSOPEN, filesystem.encode(), _FS_CLOEXEC)
-    try:
-        _call_libc("syscall", _FSCONFIG, context, _FSCONFIG_CREATE, 0, 0, 0)
-        return _call_libc("syscall", _FSMOUNT, context, _FS_CLOEXEC, 0)
-    finally:
-        os.close(context)
 
 
 def _call_libc(name: str, *arguments: int | bytes) -> int:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Collection
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
 
 from agent.core.enums import Action
 from recovery_kits.sdk.bystanders import Bystander
@@ -18,12 +18,15 @@ class Workload(NamedTuple):
     # The root processes of stop commands. Such a command may only be polling a frozen application.
     command_pids: Collection[int] = ()
     has_requested_time: bool = False  # Whether the application has had its supervisor extend a timeout.
-    lacks_stop_timeout: bool = False  # Whether the supervisor would wait indefinitely for the stop.
     stop_deadline_s: float = math.inf  # The monotonic time at which the supervisor ends a stop, if known.
 
 
 class ShowsWorkload(ABC):
     """An additional base class for a kit whose actions `agent.executor.overtime` may prolong."""
+
+    # Whether the planned stop of a healthy application lasts until its supervisor ends it, even if the
+    # application shows no activity.
+    obeys_stop_timeout: ClassVar[bool] = False
 
     @abstractmethod
     async def find_workload(self, action: Action) -> Workload:

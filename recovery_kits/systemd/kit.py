@@ -96,6 +96,7 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload, LeavesTraces):
     summary = "a systemd unit"
     Parameters = SystemdParameters
     by_limits = True
+    obeys_stop_timeout = True
 
     def __init__(self, parameters: SystemdParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
@@ -133,10 +134,12 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload, LeavesTraces):
         if before[0].load != "loaded" and not running:
             return
         for unit in await self._stop("remove", running):
-            if unit.result == "timeout":
+            if unit.was_killed:
                 self.tools.report_kill(
                     f"{unit.name} did not stop within its TimeoutStopSec, so systemd terminated it"
                 )
+        if self.tools.planned_stops.may_continue(self.tools.tag):
+            deadline = shutdown_deadline(self.tools)
         # With KillMode=process, as for an init script, systemd does not wait for the daemon to exit.
         await wait_for_leftovers(
             lambda: [pid for unit in running for pid in unit.pids()], deadline, self.tools
@@ -211,7 +214,6 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload, LeavesTraces):
             pids=[pid for unit in units for pid in unit.pids()],
             command_pids=[unit.control_pid for unit in units if unit.control_pid],
             has_requested_time=any(unit.has_extended_start for unit in units),
-            lacks_stop_timeout=all(unit.lacks_stop_timeout for unit in units if unit.pids()),
             stop_deadline_s=min((unit.stop_deadline_s for unit in units), default=math.inf),
         )
 
@@ -286,6 +288,10 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload, LeavesTraces):
             raise WorksInPart(self.tools.tag, action, verdict.why)
         if verdict.health is not Health.FAILED:
             return verdict
+        # A shutdown stops an unguarded unit before the handover does. A failure would limit that stop.
+        is_stopping = not after and any(service.active == "deactivating" for service in self._observed)
+        if is_stopping and (await query_unit(self.tools.run, SHUTDOWN_UNIT)).has_job:
+            return Check.unknown(f"{unit.name} is stopping, because the host is shutting down")
         reason = f"systemctl {after} succeeded, but {verdict.why}" if after else verdict.why
         if unit.active != "inactive":
             source = members[0] if members and not unit.stopped else unit
@@ -357,8 +363,8 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload, LeavesTraces):
         """Stop the unit, verify that the `running` units have stopped, and return their new states."""
         # Name the wrapped services too, because systemctl waits only for the units that it is given.
         names = dict.fromkeys([self.parameters.unit, *(unit.name for unit in running)])
-        # During a host shutdown, a guarded unit's stop job is ordered after the handover that runs this stop.
-        is_shutdown = self._guarded and (await self._status_or_raise(action, SHUTDOWN_UNIT)).has_job
+        # During a host shutdown, the unit's stop job may be ordered after the handover that runs this stop.
+        is_shutdown = (await self._status_or_raise(action, SHUTDOWN_UNIT)).has_job
         options = ["--job-mode=ignore-dependencies"] if is_shutdown else []
         await self._systemctl(action, names, "stop", *options)
         after = [await self._status_or_raise(action, unit.name) for unit in running]

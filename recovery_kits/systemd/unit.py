@@ -79,13 +79,17 @@ class UnitStatus:
     exited_pid: int = 0  # The main process of the latest run if it has exited, or 0.
     has_received_sigkill: bool = False  # That process has ended through SIGKILL.
     has_start_post: bool = False  # The start includes an ExecStartPost command.
-    lacks_stop_timeout: bool = False  # systemd waits indefinitely for the stop.
     stop_deadline_s: float = math.inf  # The monotonic time at which TimeoutStopSec ends the running stop.
 
     @property
     def stopped(self) -> bool:
         """Return whether the unit is inactive or failed. systemd reports an unknown unit as inactive."""
         return self.active in {"inactive", "failed"}
+
+    @property
+    def was_killed(self) -> bool:
+        """Return whether the finished stop has timed out, which the result of a failed ExecStop can hide."""
+        return self.result == "timeout" or (self.result == "exit-code" and self.has_received_sigkill)
 
     def pids(self) -> list[int]:
         """Return the PIDs that are now in the unit's control group."""
@@ -151,7 +155,6 @@ async def query_unit(run: Run, name: str) -> UnitStatus:
         exited_pid=int(values["ExecMainPID"] or 0) if values["ExecMainCode"] not in {"", "0"} else 0,
         has_received_sigkill=(values["ExecMainCode"], values["ExecMainStatus"]) == (_KILLED, "9"),
         has_start_post=bool(values["ExecStartPost"]),
-        lacks_stop_timeout=values["TimeoutStopUSec"] == "infinity",
         stop_deadline_s=_find_stop_deadline(values),
     )
 

@@ -6,6 +6,7 @@ The default timeouts are divided by ten: a stop has 12 s, and a start has 30 s.
 from __future__ import annotations
 
 import asyncio
+import json
 import math
 import re
 import time
@@ -16,14 +17,13 @@ import pytest
 
 from agent.cli import exits
 from agent.config.tables import ResourceTable
-from agent.executor import overtime, work_meter
+from agent.executor import work_meter
 from agent.executor.other_clients import OtherClients
 from agent.executor.probe import Probe, Symptom
 from agent.executor.work_meter import Work
 from agent.notify import notifier
 from agent.services.diagnosis.investigation import Investigator
 from recovery_kits.contract import Check
-from recovery_kits.linux.output_watch import OutputWatch
 from recovery_kits.sdk.traces import LeavesTraces, Traces
 from recovery_kits.sdk.workload import ShowsWorkload, Workload
 from tests.api.incidents.test_incidents import PAGER, Pager
@@ -34,20 +34,25 @@ pytestmark = pytest.mark.slow
 
 CORE_LIMITS = ResourceTable.core_limits
 LOSS = "so data that it had not saved may be lost"
-SLOW_STOP = r"^warning: on a, app-db (has not stopped yet|is still working on its stop)"
+SLOW_STOP = r"^warning: on a, app-db (has not stopped yet|is still stopping)"
+KILLED = "app-db was killed during the stop, so unsaved data may be lost"
 IDLE = "planned work had to kill app-db, which was idle but did not exit"
 
 
 @pytest.fixture(autouse=True)
 def application(monkeypatch):
     """Return the rates at which the application works, and the duration of its next start."""
-    application = SimpleNamespace(cpu_ns=1, disk_bytes=0, requests_time=False, start_s=0, may_send=False)
-    vars(application).update(written_bytes=0, read_bytes=0, is_blocked=False, lacks_stop_timeout=True)
+    application = SimpleNamespace(cpu_ns=1, disk_bytes=0, requests_time=False, start_s=0)
+    vars(application).update(written_bytes=0, read_bytes=0, is_unit=False)
     vars(application).update(stop_timeout_s=math.inf, command_pids=())
 
     class ObservedKit(VirtualKit, ShowsWorkload, LeavesTraces):
         brings = ()
         deadline_s = math.inf
+
+        @property
+        def obeys_stop_timeout(self):
+            return application.is_unit
 
         def traces(self):
             return Traces()
@@ -74,7 +79,6 @@ def application(monkeypatch):
                 [1],
                 application.command_pids,
                 application.requests_time,
-                application.lacks_stop_timeout,
                 self.deadline_s,
             )
 
@@ -83,12 +87,7 @@ def application(monkeypatch):
         rates = (application.cpu_ns, application.disk_bytes)
         written_bytes = seconds * application.written_bytes
         read_bytes = seconds * application.read_bytes
-        return Work(
-            *(seconds * rate for rate in rates), application.is_blocked, written_bytes, read_bytes=read_bytes
-        )
-
-    def inspect_output(watch, _pids):
-        watch.may_send = application.may_send
+        return Work(*(seconds * rate for rate in rates), written_bytes=written_bytes, read_bytes=read_bytes)
 
     def core_limits(table, original=ResourceTable.core_limits):
         return replace(original(table), remove_ms=12_000, restore_ms=30_000, recover_ms=30_000)
@@ -96,7 +95,6 @@ def application(monkeypatch):
     monkeypatch.setattr("tests.support.virtual_cluster.system.VirtualKit", ObservedKit)
     monkeypatch.setattr("agent.cli.common.polling.POLL_INTERVAL_S", 1.0)
     monkeypatch.setattr(work_meter, "_read_counters", read_counters)
-    monkeypatch.setattr(OutputWatch, "inspect", inspect_output)
     monkeypatch.setattr(ResourceTable, "core_limits", core_limits)
     return application
 
@@ -135,18 +133,13 @@ def test_explicit_timeout_of_command_ends_only_its_wait() -> None:
     simulate(scenario)
 
 
-@pytest.mark.parametrize(
-    ("defaults", "node", "code"),
-    [("0.5", "a", exits.TIMED_OUT), ("0.5", "b", exits.TIMED_OUT), ("0.6", "b", exits.OK)],
-)
-def test_ordinary_stop_extends_default_timeout_of_command_only_with_new_defaults(
-    monkeypatch, defaults, node, code
-) -> None:
+@pytest.mark.parametrize(("defaults", "node"), [("0.5", "a"), ("0.5", "b"), ("0.6", "b")])
+def test_ordinary_stop_extends_default_timeout_of_command(monkeypatch, defaults, node) -> None:
     async def scenario(cluster):
         header = "[hierarchy.app]\n"
         text = cluster_toml(stop="65s").replace(header, f'{header}defaults = "{defaults}"\n')
         await cluster.start(text + 'timeouts.remove = "2min"')
-        assert (await cluster[node].kage("maintenance", "on", "a", "--move")).code == code
+        assert (await cluster[node].kage("maintenance", "on", "a", "--move")).code == exits.OK
 
     monkeypatch.setattr(ResourceTable, "core_limits", CORE_LIMITS)
     simulate(scenario)
@@ -292,36 +285,6 @@ def test_start_outlasts_default_timeout_only_with_progress(application, behaviou
         assert (await cluster["a"].kage("switchover")).code == (0 if seconds == 40 else 1)
         assert durations_s(cluster["b"], "restore") == [seconds]
 
-    simulate(scenario)
-
-
-@pytest.mark.parametrize(
-    ("defaults", "behaviour", "is_killed"),
-    [
-        pytest.param("0.7", {}, True, id="timer"),
-        pytest.param("0.6", {}, False, id="older-defaults"),
-        pytest.param("0.7", {"has_storage": True}, False, id="storage"),
-        pytest.param("0.7", {"lacks_stop_timeout": False}, False, id="own-timeout"),
-        pytest.param("0.7", {"disk_bytes": 4_096}, False, id="slow-save"),
-        pytest.param("0.7", {"written_bytes": 80}, False, id="slow-upload"),
-        pytest.param("0.7", {"may_send": True}, False, id="unmeasurable-upload"),
-        pytest.param("0.7", {"may_send": True, "cpu_ns": 0}, True, id="frozen-with-socket"),
-        pytest.param("0.7", {"is_blocked": True}, False, id="slow-disk"),
-        pytest.param("0.7", {"cpu_ns": 50_000_000}, False, id="computing"),
-    ],
-)
-def test_only_idle_unit_without_storage_gets_default_timeout(
-    monkeypatch, application, defaults, behaviour, is_killed
-) -> None:
-    async def scenario(cluster):
-        header = "[hierarchy.app]\n"
-        await cluster.start(cluster_toml(stop="30s").replace(header, f'{header}defaults = "{defaults}"\n'))
-        assert (LOSS in (await cluster["a"].kage("switchover")).stderr) == is_killed
-        assert durations_s(cluster["a"], "remove")[-1] == (12 if is_killed else 30)
-
-    vars(application).update({"cpu_ns": 2_000_000} | behaviour)
-    if behaviour.get("has_storage"):
-        monkeypatch.setattr(overtime, "_may_provide_storage", lambda _setup: True)
     simulate(scenario)
 
 
@@ -498,3 +461,195 @@ def test_only_loading_prolongs_start_that_answers_503(
     vars(application).update(rates | behaviour)
     monkeypatch.setattr(Probe, "attempt", attempt)
     simulate(scenario)
+
+
+PLANNED_COMMANDS = [
+    "switchover",
+    "restart app-db",
+    "restart app --hierarchy",
+    "stop app --hierarchy",
+    "stop app-db",
+    "stop --all",
+    "leave",
+    "maintenance on a --move",
+    "maintenance on app --stop",
+    "drill switchover app --yes",
+    "config apply FILE",
+]
+
+
+async def run_planned_work(cluster, command, stop):
+    """Start a cluster whose application needs `stop` to stop, and return the result of a command."""
+    text = cluster_toml(stop=stop) + resource_toml("app", "other")
+    await cluster.start(text)
+    file = cluster["a"].config_file.with_name("new.toml")
+    file.write_text(text.replace('id = "app-db"', 'id = "new"'))
+    return await cluster["a"].kage(*command.replace("FILE", str(file)).split())
+
+
+class TestQuietUnit:
+    """The stops of an application that uses no CPU time, and whose kit obeys its supervisor."""
+
+    @pytest.fixture(autouse=True)
+    def _quiet_unit(self, application):
+        vars(application).update(is_unit=True, cpu_ns=0)
+
+    @pytest.mark.parametrize("command", PLANNED_COMMANDS)
+    def test_planned_work_waits_for_it(self, command) -> None:
+        async def scenario(cluster):
+            result = await run_planned_work(cluster, command, "20s")
+            assert (result.code, "was killed" in result.stdout) == (0, False), result
+            assert "app-db" in [entry.detail for entry in cluster.happened("stopped")]
+            assert not cluster.happened("forced", "fenced")
+
+        simulate(scenario)
+
+    @pytest.mark.parametrize("defaults", ["0.5", "0.6", "0.7"])
+    def test_stop_ends_at_maximum_with_any_defaults(self, monkeypatch, defaults) -> None:
+        async def scenario(cluster):
+            header = "[hierarchy.app]\n"
+            await cluster.start(cluster_toml(stop="1h").replace(header, f'{header}defaults = "{defaults}"\n'))
+            assert (await cluster["b"].kage("switchover")).stdout.splitlines()[-1] == KILLED
+            assert durations_s(cluster["a"], "remove")[-1] == 25
+            assert "idle" not in cluster["a"].notices("stop-forced")[-1].notice.text
+
+        monkeypatch.setattr("agent.core.model.MAX_PROLONGED_STOP_MS", 25_000)
+        simulate(scenario)
+
+    def test_configured_timeout_limits_stop(self) -> None:
+        async def scenario(cluster):
+            await cluster.start(cluster_toml(stop="30s") + 'timeouts.remove = "2min"')
+            assert (await cluster["b"].kage("switchover")).stdout.splitlines()[-1] == KILLED
+            assert durations_s(cluster["a"], "remove")[-1] == 12
+
+        simulate(scenario)
+
+    @pytest.mark.long
+    @pytest.mark.parametrize("is_shutdown", [False, True])
+    def test_leave_outlasts_its_own_timeout_and_that_of_shutdown_unit(self, is_shutdown) -> None:
+        async def scenario(cluster):
+            await cluster.start(cluster_toml(stop="6min"))
+            if is_shutdown:
+                await cluster["a"].shut_down()
+            else:
+                assert (await cluster["a"].kage("leave")).code == 0
+            assert cluster.hosts_running("app-db") == ["b"]
+            assert not cluster.happened("forced", "fenced")
+
+        simulate(scenario)
+
+    @pytest.mark.parametrize("command", PLANNED_COMMANDS)
+    def test_last_line_reports_kill_by_supervisor(self, application, command) -> None:
+        async def scenario(cluster):
+            result = await run_planned_work(cluster, command, "1h")
+            assert (result.code, result.stdout.splitlines()[-1]) == (0, KILLED), result
+
+        application.stop_timeout_s = 3
+        simulate(scenario)
+
+    @pytest.mark.parametrize("command", ["switchover", "leave", "stop --all", "maintenance on app --stop"])
+    def test_json_output_lists_killed_application(self, application, command) -> None:
+        async def scenario(cluster):
+            result = await run_planned_work(cluster, f"{command} --json", "1h")
+            assert json.loads(result.stdout)["killed"] == ["app-db"]
+
+        application.stop_timeout_s = 3
+        simulate(scenario)
+
+    def test_last_line_omits_kill_in_concurrent_move(self, application) -> None:
+        async def scenario(cluster):
+            text = cluster_toml(stop="1h") + '[hierarchy.web]\nnodes = ["a", "b"]\n'
+            await cluster.start(text + resource_toml("web", "server", stop="2s", start="5s"))
+            app, web = await asyncio.gather(
+                *(cluster["a"].kage("switchover", name) for name in ("app", "web"))
+            )
+            assert (KILLED in app.stdout, LOSS in web.stderr, "killed" in web.stdout) == (True, True, False)
+
+        application.stop_timeout_s = 3
+        simulate(scenario)
+
+    @pytest.mark.parametrize("command", ["", "stop app --hierarchy", "stop app-db", "restart app-db"])
+    def test_failed_application_gets_default_timeout(self, command) -> None:
+        async def scenario(cluster):
+            settings = f"local_recovery = false\nfailover = {str(not command).lower()}\n"
+            await cluster.start(cluster_toml(stop="1h") + settings + resource_toml("app", "other"))
+            cluster["a"].broken.add("app-db")
+            await cluster.until(lambda: cluster["a"].notices("resource-failed"))
+            if command:
+                await cluster["a"].kage(*command.split(), "--timeout", "1s")
+            await cluster.until(lambda: 12 in durations_s(cluster["a"], "remove"), 14)
+            assert not cluster["a"].notices("action-prolonged")
+
+        simulate(scenario)
+
+    def test_application_that_has_recovered_is_awaited(self) -> None:
+        async def scenario(cluster):
+            await cluster.start(cluster_toml(stop="20s") + "local_recovery = false\nfailover = false")
+            cluster["a"].broken.add("app-db")
+            await cluster.until(lambda: cluster["a"].notices("resource-failed"))
+            cluster["a"].broken.clear()
+            await cluster.until(lambda: cluster["a"].notices("resource-recovered"))
+            assert (await cluster["a"].kage("switchover")).code == 0
+            assert not cluster.happened("forced")
+
+        simulate(scenario)
+
+    def test_lost_lease_ends_stop(self) -> None:
+        test_lost_lease_ends_prolonged_stop()
+
+    def test_operator_ends_wait(self) -> None:
+        test_operator_sees_and_ends_wait_on_any_node()
+
+    @pytest.mark.parametrize(
+        ("stop_timeout_s", "limit_s", "prediction"),
+        [
+            (600, 600, "It will be killed at {}, when its own stop timeout ends"),
+            (7_200, 3_600, "It will be killed by {}"),
+            (math.inf, 3_600, "It will be killed by {}"),
+        ],
+    )
+    def test_status_shows_last_message_deadline_and_remedy(
+        self, application, logged, stop_timeout_s, limit_s, prediction
+    ) -> None:
+        async def scenario(cluster):
+            await cluster.start(cluster_toml(stop="3h"))
+            await cluster["a"].kage("switchover", "--no-wait")
+            await cluster.until(lambda: cluster["a"].notices("action-prolonged"))
+            end_time = cluster["a"].notices("action-prolonged")[0].time - 12 + limit_s
+            await asyncio.sleep(6)
+            moments = [time.strftime("%H:%M:%S %Z", time.localtime(end_time - lag_s)) for lag_s in (0, 0.5)]
+            remedy = "To end the wait and risk its unsaved data, run: kage recover app-db --end-wait"
+            expected = [f"It has logged “{logged}”. {prediction.format(when)}. {remedy}" for when in moments]
+            for name in "ab":
+                status = await run_kage(cluster[name], "status")
+                assert any(status.count(text) == 1 for text in expected), status
+
+        application.stop_timeout_s = stop_timeout_s
+        simulate(scenario)
+
+    @pytest.mark.parametrize("command", ["switchover", "stop app", "maintenance on app --stop", "shutdown"])
+    def test_long_stop_opens_one_incident_without_last_message(self, monkeypatch, logged, command) -> None:
+        async def scenario(cluster):
+            await cluster.start(cluster_toml(stop="25s") + PAGER)
+            host = cluster["a"]
+            await (host.shut_down() if command == "shutdown" else host.kage(*command.split()))
+            await asyncio.sleep(12)
+            outages = [line for line in pager.lines if line.startswith("outage")]
+            assert {line.partition(":")[0] for line in outages} == {"outage/1 open", "outage/1 resolved"}
+            assert "kage recover app-db --end-wait" in outages[0]
+            assert logged not in repr(pager.messages)
+
+        pager = Pager()
+        monkeypatch.setattr(notifier, "open_destination", lambda *_, **__: pager)
+        simulate(scenario)
+
+    def test_stop_within_default_timeout_does_not_page(self, monkeypatch) -> None:
+        async def scenario(cluster):
+            await cluster.start(cluster_toml(stop="10s") + PAGER)
+            assert (await cluster["a"].kage("switchover")).code == 0
+            await asyncio.sleep(12)
+            assert pager.lines == []
+
+        pager = Pager()
+        monkeypatch.setattr(notifier, "open_destination", lambda *_, **__: pager)
+        simulate(scenario)

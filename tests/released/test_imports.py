@@ -21,6 +21,14 @@ WITHOUT_SUCCESSOR = {
     "recovery_kits.ebs.advice",
     "recovery_kits.eni.advice",
 }
+# Internal modules, and functions of other modules, that were deleted with their feature.
+DELETED = {
+    *(f"recovery_kits.linux.{name}" for name in ("call_counter", "output_watch", "passive_calls")),
+    "agent.executor.overtime.ignores_timers",
+    "agent.system.procfs.read_system_call",
+    "agent.system.syscalls.mount_detached",
+    "agent.system.syscalls.perf_event_open",
+}
 # Internal classes and functions that have no successor with the same meaning and signature, by release.
 REMOVED_INTERNALS = {
     "0.2.0": {
@@ -56,18 +64,18 @@ def test_every_released_module_imports(commit: str) -> None:
             import_module(name)
         except ModuleNotFoundError:
             missing.add(name)
-    assert missing <= WITHOUT_SUCCESSOR
+    assert missing <= WITHOUT_SUCCESSOR | DELETED
 
 
 @pytest.mark.parametrize("commit", LATER_RELEASES)
 def test_released_names_resolve_unless_listed_as_removed(commit: str) -> None:
     missing: dict[str, set[str]] = {}
     for path, defined in recorded(commit, "modules.json").items():
-        if path.endswith("__main__"):
+        if path.endswith("__main__") or path in DELETED:
             continue
         module = import_module(path)
         for name in (*defined["classes"], *defined["functions"]):
-            if not name.startswith("_") and not hasattr(module, name):
+            if not name.startswith("_") and not hasattr(module, name) and f"{path}.{name}" not in DELETED:
                 missing.setdefault(path, set()).add(name)
     assert missing == REMOVED_INTERNALS.get(VERSIONS[commit], {})
 

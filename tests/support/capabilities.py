@@ -167,11 +167,6 @@ def _probe_connector() -> str:
     return ""
 
 
-def _probe_tracepoints() -> str:
-    script = "mount -t tracefs tracefs /mnt && cat /mnt/events/raw_syscalls/sys_exit/id"
-    return _attempt("unshare", "--mount", "sh", "-ec", f"{script} /proc/sys/kernel/perf_event_paranoid")
-
-
 NOT_A_NODE = Requirement("a host that is not a cluster node", _probe_not_a_node)
 # Root that can switch users and give files away, as it can in an ordinary container.
 ROOT = Requirement("root", _probe_root)
@@ -217,4 +212,3 @@ CLONE = Requirement(
     lambda: "" if (_PROJECT / ".git").exists() else "this source tree has no .git",
     program("git"),
 )
-TRACEPOINTS = Requirement("counters for system calls", _probe_tracepoints, MOUNTS)

@@ -30,7 +30,7 @@ async def run_action(tag, timeout_s):
     spec = Hierarchy(name="app", resources=(resource,), nodes=("a",))
     state = HierarchyState({tag: ResourceRecord()}, leaving=PendingRelease(planned=True))
     machine = HierarchyMachine(spec, state, new_action=None, deadlines=None)
-    overtime = Overtime(ignores_timers=lambda _name: tag.startswith("cache"))
+    overtime = Overtime()
     overtime.after_step(SimpleNamespace(machines={"app": machine}))
     tools = Tools(tag=tag, node="a", run=Runner(Path("/run") / tag), aws=None)
     kit = SystemdKit(SystemdParameters(unit=f"{tag}.service"), tools)

@@ -95,29 +95,14 @@ class Handler(http.server.BaseHTTPRequestHandler):
 threading.Thread(target=load).start()
 http.server.HTTPServer(("127.0.0.1", int(port)), Handler).serve_forever()
 """
-# After SIGTERM, the worker slowly sends its queue to a server. Python's sockets use send(2), not write(2).
+# After SIGTERM, the worker finishes a job without using the CPU, and then saves the result.
 _WORKER = f"""#!/usr/bin/python3
-import signal, socket, sys, time
-port, size = map(int, sys.argv[1:])
+import pathlib, signal, time
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
-server = socket.create_connection(("127.0.0.1", port))
+pathlib.Path("/run/result").touch()
 signal.sigwait([signal.SIGTERM])
-for _ in range({WORK_S * 2}):
-    server.sendall(bytes(size))
-    time.sleep(0.5)
-"""
-# After SIGTERM, the worker slowly sends its queue in UDP datagrams, or with one TCP connection for each item.
-_COURIER = f"""#!/usr/bin/python3
-import signal, socket, sys, time
-kind = socket.SOCK_DGRAM if sys.argv[1] == "udp" else socket.SOCK_STREAM
-signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
-signal.sigwait([signal.SIGTERM])
-for _ in range({WORK_S * 4}):
-    with socket.socket(type=kind) as server:
-        server.connect(("127.0.0.1", int(sys.argv[2])))
-        server.send(b"item")
-        time.sleep(0.002)  # This stands for a round trip.
-    time.sleep(0.25)
+time.sleep({WORK_S})
+pathlib.Path("/run/result").write_text("done")
 """
 # The server accepts one connection, and discards its data. Further clients wait in the backlog.
 _SINK = """#!/usr/bin/python3
@@ -138,9 +123,9 @@ FILES = {
     "/usr/local/bin/visitor": _VISITOR,
     "/usr/local/bin/search": _SEARCH,
     "/usr/local/bin/worker": _WORKER,
-    "/usr/local/bin/courier": _COURIER,
     "/usr/local/bin/sink": _SINK,
     "/usr/local/bin/throttle": _THROTTLE,
+    "/etc/systemd/system/worker.service": "[Service]\nExecStart=worker\nTimeoutStopSec=infinity",
     "/etc/systemd/system/search@.service": "[Service]\nExecStart=search %i",
     "/etc/systemd/system/web@.service": "[Service]\nExecStart=nginx -c /etc/nginx/%i.conf\nKillMode=mixed",
 }
@@ -246,23 +231,6 @@ def hung_nginx(port: int, **options: str) -> Application:
     return nginx(port, f"proxy_pass http://127.0.0.1:{port + 1_000}", **options)
 
 
-def courier(protocol: str, port: int) -> Application:
-    """Return a worker without a stop timeout that opens a brief socket for each item while it stops."""
-    unit = f"courier-{port}.service"
-    install = f"""systemd-run sink {port}
-printf '%s\\n' '[Service]' 'ExecStart=courier {protocol} {port}' TimeoutStopSec=infinity \\
-    >/etc/systemd/system/{unit}
-until ss -Hltn sport = :{port} | grep -q .; do sleep 0.1; done
-"""
-    return Application(unit, install)
-
-
-def worker(port: int, size: int) -> Application:
-    """Return a worker without a stop timeout that sends `size` bytes twice a second while it stops."""
-    unit = f"worker-{port}.service"
-    install = f"""systemd-run sink {port}
-printf '%s\\n' '[Service]' 'ExecStart=worker {port} {size}' TimeoutStopSec=infinity \\
-    >/etc/systemd/system/{unit}
-until ss -Hltn sport = :{port} | grep -q .; do sleep 0.1; done
-"""
-    return Application(unit, install, f"until ss -Htn dport = :{port} | grep -q .; do sleep 0.1; done")
+def quiet_worker() -> Application:
+    """Return a worker without a stop timeout that shows no activity while it stops."""
+    return Application("worker.service", "", "until [ -e /run/result ]; do sleep 0.1; done")

@@ -10,7 +10,6 @@ import asyncio
 import json
 import sys
 import time
-from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -21,7 +20,7 @@ from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import HierarchyState, PendingRelease, ResourceRecord
 from agent.executor.actions import ActionRunner
 from agent.executor.health_checks import HealthMonitor
-from agent.executor.overtime import Overtime, ignores_timers
+from agent.executor.overtime import Overtime
 from agent.executor.probe import build_probes
 from agent.process.runner import Runner
 from agent.system.clock import boottime_ms
@@ -37,7 +36,7 @@ async def run_action(config, spec, action):
     tag = resource.tag
     state = HierarchyState({tag: ResourceRecord()}, leaving=PendingRelease(planned=True))
     machine = HierarchyMachine(spec, state, new_action=None, deadlines=None)
-    overtime = Overtime(ignores_timers=partial(ignores_timers, config))
+    overtime = Overtime()
     overtime.after_step(SimpleNamespace(machines={spec.name: machine}))
     tools = Tools(tag=tag, node="db-01", run=Runner(Path("/run") / tag), aws=None)
     kits = {tag: SystemdKit(config.resources[tag].parameters["db-01"], tools)}

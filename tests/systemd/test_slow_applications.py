@@ -36,12 +36,8 @@ RECOVERIES = {
 }
 STOPS = {
     "saving": slow.saving_redis(6001),
-    "stuck": slow.stuck_redis(6002),
     "stuck-with-timeout": slow.stuck_redis(6003, f"TimeoutStopSec={slow.WORK_S}"),
-    "uploading": slow.worker(9001, 1_000),
-    "heartbeats": slow.worker(9002, 8),
-    "datagrams": slow.courier("udp", 9003),
-    "brief-connections": slow.courier("tcp", 9004),
+    "quiet": slow.quiet_worker(),
 }
 
 
@@ -130,13 +126,9 @@ class TestPlannedStop:
         stops.assert_finished_late("saving")
         assert f"{slow.KEYS} keys read" in stops.box.run("redis-check-rdb", "/var/lib/redis/6001/dump.rdb")
 
-    @pytest.mark.parametrize("name", ["uploading", "datagrams", "brief-connections"])
-    def test_slow_upload_finishes(self, stops: Results, name: str) -> None:
-        stops.assert_finished_late(name)
+    def test_quiet_worker_finishes_its_job(self, stops: Results) -> None:
+        stops.assert_finished_late("quiet")
+        assert stops.box.path("/run/result").read_text() == "done"
 
-    @pytest.mark.parametrize("name", ["stuck", "heartbeats"])
-    def test_idle_unit_gets_default_timeout(self, stops: Results, name: str) -> None:
-        stops.assert_timed_out_on_time(name)
-
-    def test_idle_unit_keeps_its_own_timeout(self, stops: Results) -> None:
+    def test_stuck_unit_gets_its_own_timeout(self, stops: Results) -> None:
         stops.assert_finished_late("stuck-with-timeout")

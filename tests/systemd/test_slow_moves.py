@@ -30,8 +30,8 @@ ADDRESS = "10.1.0.10"
 APPLICATIONS = {
     "web": slow.hung_nginx(8000, visitors=f"{ADDRESS} {{}} keep"),
     "saving": slow.saving_redis(6001),
-    "stuck": slow.stuck_redis(6002),
-    "older": slow.stuck_redis(6003),
+    "stuck": slow.stuck_redis(6002, f"TimeoutStopSec={slow.WORK_S}"),
+    "endless": slow.stuck_redis(6003),
     "db": slow.crashed_postgresql("main", 5432)._replace(
         kit="postgresql",
         settings=f'data = "/var/lib/postgresql/{slow.VERSION}/main"\ncheck_interval = "1s"\n'
@@ -40,7 +40,7 @@ APPLICATIONS = {
 }
 DATABASE = APPLICATIONS["db"].unit
 CONFIG = f"""{CLUSTER_TABLES}
-{"".join(app.describe(name, "0.6" if name == "older" else "0.7") for name, app in APPLICATIONS.items())}
+{"".join(app.describe(name) for name, app in APPLICATIONS.items())}
 [hierarchy.web.resource.address]
 kit = "ip"
 depends_on = ["web"]
@@ -138,34 +138,34 @@ def test_switchover_waits_for_slow_save_and_says_so(cluster: Cluster) -> None:
     assert f"{slow.KEYS} keys read" in owner.run("redis-check-rdb", "/var/lib/redis/6001/dump.rdb")
 
 
-def test_switchover_kills_idle_unit_at_default_timeout_and_quotes_it(cluster: Cluster) -> None:
+def test_switchover_waits_until_systemd_kills_stuck_unit_and_says_so_last(cluster: Cluster) -> None:
     owner, standby = cluster.boxes.values()
     shell(owner, APPLICATIONS["stuck"].disturb)
     started_s = time.monotonic()
     output = run_kage(standby, "switchover stuck --force")
-    assert time.monotonic() - started_s > slow.TIMEOUT_S
-    assert not list_events(owner, "action-prolonged", "stuck")
+    assert time.monotonic() - started_s > slow.WORK_S
+    assert [event["severity"] for event in list_events(owner, "action-prolonged", "stuck")] == ["alarm"]
     assert LOSS in output
-    assert "which was idle but did not exit" in output
-    assert re.search(r"stuck has not stopped yet\. It has logged “[^”]*Permission denied.*killed by", output)
+    assert output.endswith("stuck was killed during the stop, so unsaved data may be lost")
+    assert re.search(r"It has logged “[^”]*Permission denied.*when its own stop timeout ends", output)
     assert "had to kill stuck" in run_kage(standby, "timeline")
     assert standby.run("redis-cli", "-p", "6002", "ping") == "PONG"
 
 
-def test_idle_unit_with_older_defaults_waits_until_operator_ends_wait(cluster: Cluster) -> None:
+def test_stuck_unit_without_timeout_waits_until_operator_ends_wait(cluster: Cluster) -> None:
     owner, standby = cluster.boxes.values()
-    shell(owner, APPLICATIONS["older"].disturb)
-    switchover = "kage switchover older --force >/run/switchover 2>&1"
+    shell(owner, APPLICATIONS["endless"].disturb)
+    switchover = "kage switchover endless --force >/run/switchover 2>&1"
     output = standby.path("/run/switchover")
     output.touch()
     with ThreadPoolExecutor(1) as pool:
         command = pool.submit(shell, standby, switchover)
         wait_until(lambda: "--end-wait" in output.read_text(), TIMEOUT_S, "the command shows the wait", 1)
         warning = " ".join(output.read_text().split())
-        run_kage(standby, "recover older --end-wait")
+        run_kage(standby, "recover endless --end-wait")
         command.result()
     assert "Permission denied" in warning
-    assert "kage recover older --end-wait" in warning
+    assert "kage recover endless --end-wait" in warning
     assert standby.run("redis-cli", "-p", "6003", "ping") == "PONG"
 
 

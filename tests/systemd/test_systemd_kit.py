@@ -6,6 +6,7 @@ import asyncio
 import json
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,9 +18,10 @@ from agent.system.programs import find_program
 from agent.system.unit_properties import parse_commands, parse_environment_files, parse_units, show_arguments
 from recovery_kits.contract import Check, KitError, Site, WorksInPart
 from recovery_kits.systemd import SystemdKit
+from recovery_kits.systemd.guard import SHUTDOWN_UNIT
 from recovery_kits.systemd.kit import SystemdParameters
 from recovery_kits.testing import tools
-from tests.machines.machine import Machine, wait_until
+from tests.machines.machine import PROJECT, Machine, wait_until
 from tests.support.capabilities import SYSTEMD, require
 from tests.systemd.systemd_container import TIMEOUT_S, SystemdContainer
 
@@ -33,6 +35,12 @@ UNITS = {
     "empty.service": f"{REMAINS}Type=oneshot\nExecStart=/bin/true",
     "stubborn.service": "[Service]\nType=forking\n"
     "ExecStart=sh -c 'trap \"\" TERM; sleep 600 &'\nTimeoutStopSec=1",
+    "misstopped.service": "[Service]\nExecStart=sh -c 'trap \"\" TERM; exec sleep 600'\n"
+    "ExecStartPost=sleep 1\nExecStop=/bin/false\nTimeoutStopSec=1",
+    # The stop of this unit waits for the handover, which lasts until the test ends it.
+    "early.service": "[Unit]\nBefore=kagemusha-shutdown.service\n[Service]\nExecStart=sleep 600",
+    "lingering.service": "[Service]\nExecStart=sleep 600\nExecStop=sleep 600\nTimeoutStopSec=infinity",
+    "kagemusha-shutdown.service": f"{REMAINS}Type=oneshot\nExecStop=sleep 600\nTimeoutStopSec=infinity",
     "broken.service": "[Service]\nType=notify\nExecStart=sh -c 'echo no such table; sleep 2; exit 3'",
     "steps.service": "[Unit]\nDescription=日本語\u2028User=x\n[Service]\nType=oneshot\n"
     'ExecStart="/opt/my app/サーバ ; x" "a b"\nExecStart=-/opt/optional\nExecStart=+sleep 0 ; /bin/false\n'
@@ -202,12 +210,44 @@ def test_wrapper_without_members_is_degraded(host: Host) -> None:
         asyncio.run(host.kit("empty.service").restore())
 
 
-def test_stop_that_systemd_escalates_is_reported(host: Host) -> None:
-    asyncio.run(host.kit("stubborn.service").restore())
-    asyncio.run(host.kit("stubborn.service").remove())
-    assert host.forced == [
-        "stubborn.service did not stop within its TimeoutStopSec, so systemd terminated it"
-    ]
+@pytest.mark.parametrize("unit", ["stubborn.service", "misstopped.service"])
+def test_stop_that_systemd_escalates_is_reported(host: Host, unit: str) -> None:
+    asyncio.run(host.kit(unit).restore())
+    asyncio.run(host.kit(unit).remove())
+    assert host.forced == [f"{unit} did not stop within its TimeoutStopSec, so systemd terminated it"]
+
+
+def test_stop_by_guided_command_returns_only_units_that_it_has_killed(host: Host) -> None:
+    units = ["setup.service", "stubborn.service"]
+    script = f"from agent.services.hosts.system import stop_units; print(*stop_units({units}))"
+    host.box.run("systemctl", "start", *units)
+    outputs = [host.box.run(sys.executable, "-c", script, env={"PYTHONPATH": str(PROJECT)}) for _ in range(2)]
+    assert outputs == ["stubborn.service", ""]
+
+
+@contextmanager
+def handing_over(box: SystemdContainer, unit: str) -> Iterator[None]:
+    """Queue the stops of a unit and of the shutdown unit, as a host shutdown does."""
+    box.run("systemctl", "start", unit, SHUTDOWN_UNIT)
+    box.run("systemctl", "stop", "--no-block", SHUTDOWN_UNIT, unit)
+    try:
+        yield
+    finally:
+        box.run("systemctl", "kill", "--signal=SIGKILL", SHUTDOWN_UNIT)
+        box.run("systemctl", "stop", SHUTDOWN_UNIT)
+
+
+def test_stop_in_shutdown_does_not_wait_for_the_handover_that_runs_it(host: Host) -> None:
+    with handing_over(host.box, "early.service"):
+        asyncio.run(asyncio.wait_for(host.kit("early.service").remove(), TIMEOUT_S))
+        assert host.box.run("systemctl", "is-active", "early.service", check=False) == "inactive"
+
+
+def test_stopping_unit_has_failed_only_outside_shutdown(host: Host) -> None:
+    with handing_over(host.box, "lingering.service"):
+        assert host.wait_unhealthy("lingering.service").health is Health.UNKNOWN
+    assert host.check("lingering.service").health is Health.FAILED
+    asyncio.run(host.kit("lingering.service").force_remove())
 
 
 def test_failed_start_shows_last_lines_of_unit(host: Host) -> None:
@@ -216,35 +256,23 @@ def test_failed_start_shows_last_lines_of_unit(host: Host) -> None:
 
 
 @pytest.mark.long
-def test_units_without_timeouts_get_overtime_only_for_progress(box: SystemdContainer) -> None:
+def test_start_needs_progress_for_overtime_but_planned_stop_does_not(box: SystemdContainer) -> None:
     def repeat(command: str) -> str:
         return f"for _ in $(seq 20); do {command}; sleep 1; done"
 
     ready = "systemd-notify --ready; sleep 600 & wait"
-    polls = "ExecStop=sh -c 'kill -STOP $MAINPID; while sleep 0.5; do :; done'"
     reads = f"dd if={sys.executable} of=/dev/null iflag=direct bs=1M count=2"
     extends = "systemd-notify EXTEND_TIMEOUT_USEC=30000000"
-    # After SIGTERM, the program exits once its timer has run a statement for 20 s.
-    ticks = """exec python3 -c '
-import os, signal, time
-signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
-os.system("systemd-notify --ready")
-signal.sigwait([signal.SIGTERM])
-file = open("/run/dump", "wb", buffering=0)
-for _ in range(200):
-    time.sleep(0.1)
-    {}'"""
+    polls = "ExecStop=sh -c 'kill -STOP $MAINPID; while sleep 0.5; do :; done'\nTimeoutStopSec=20"
     late = "did not finish within 16 s"
     units = {
         "recovering-start": (f"{repeat(reads)}; {ready}", "", "ok"),
         "extending-start": (f"{repeat(extends)}; {ready}", "TimeoutStartSec=6", "ok"),
         "spinning-start": ("while :; do read -r _ </etc/passwd; done", "Nice=19", late),
         "saving-stop": (f"trap '{repeat(':')}; exit' TERM; {ready}", "KillMode=mixed", "ok"),
-        "cache-idle-stop": (ticks.format("pass"), "", late),
-        "cache-saving-stop": (ticks.format("file.write(bytes(500))"), "", "ok"),
-        "cache-limited-stop": (ticks.format("pass"), "TimeoutStopSec=60", "ok"),
-        "frozen-stop": (f"trap '' TERM; {ready}", "", late),
-        "polled-frozen-stop": (ready, polls, late),
+        "quiet-stop": (f"trap 'sleep 20; exit' TERM; {ready}", "KillMode=mixed", "ok"),
+        "frozen-stop": (f"trap '' TERM; {ready}", "TimeoutStopSec=20", "ok"),
+        "polled-frozen-stop": (ready, polls, "ok"),
     }
     for name, (script, setting, _) in units.items():
         box.path(f"/run/{name}.sh").write_text(script)

@@ -175,10 +175,8 @@ class RecentEvents:
             # The other nodes may not see the condition, and would resolve the incident at once.
             if node == self._me and was_owner and hierarchy.maintenance is None:
                 return Failure(node, describe_condition(node, notice.kind.value, notice.text), since)
-        if notice.kind is Kind.FAILOVER_BEGUN or (notice.kind, notice.severity) in _PLANNED_WORK_ALARMS:
-            why = dict(notice.phrase or {}).get("why", notice.text)
-            down_ms = notice.took_ms if notice.kind is Kind.OUTAGE_OVERRUN else None
-            return Failure(node, message("about", what=node, why=why), event.time - (down_ms or 0) / 1_000)
+        if (failure := _find_disrupted_move(event, hierarchy)) is not None:
+            return failure
         if notice.kind is Kind.OUT_OF_SERVICE and last is not None and last.kind is Kind.OWNERSHIP_LOST:
             return Failure(node, message("incident-ownership-lost", node=node), event.time)
         is_unplanned = name in self.inherited and name not in self.moving and not self.has_rebooted
@@ -195,3 +193,17 @@ class RecentEvents:
         else:
             return None
         return Failure(self._me, why, self._previous_end)
+
+
+def _find_disrupted_move(event: LoggedNotice, hierarchy: HierarchyView) -> Failure | None:
+    """Return the failure that a failover or an alarm about planned work proves, or None for other events."""
+    notice, node = event.notice, event.node
+    is_long_stop = (notice.kind, notice.severity) == (Kind.ACTION_PROLONGED, Severity.ALARM)
+    if is_long_stop and notice.tag and interrupts_service(hierarchy.resources, [notice.tag]):
+        stop = message("stop-prolonged", tag=notice.tag)
+        return Failure(node, message("about", what=node, why=stop), event.time)
+    if notice.kind is Kind.FAILOVER_BEGUN or (notice.kind, notice.severity) in _PLANNED_WORK_ALARMS:
+        why = dict(notice.phrase or {}).get("why", notice.text)
+        down_ms = notice.took_ms if notice.kind is Kind.OUTAGE_OVERRUN else None
+        return Failure(node, message("about", what=node, why=why), event.time - (down_ms or 0) / 1_000)
+    return None

@@ -58,6 +58,7 @@ class MoveReport(msgspec.Struct, frozen=True, kw_only=True):
     text: str
     took_ms: int
     rolled_back: bool = False  # Whether a switchover failed, and the previous owner runs the hierarchy again.
+    killed: list[str] = []  # The tags of the applications that the command's stops have killed.
 
 
 class TaskView(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,31 +1,85 @@
-"""Warns on stderr that a command's planned work has killed an application, or terminated other processes."""
+"""Reports that a command's planned work has killed an application, or terminated other processes."""
 
 from __future__ import annotations
 
 import time
+from argparse import Namespace
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+
+from msgspec.structs import replace
 
 from agent.api.analysis.event_filter import HistoryQuery
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
+from agent.api.reports import EventView, MoveReport
 from agent.cli.common.aborts import events_since
-from agent.cli.ui.terminal import print_error
-
-_PHRASES = frozenset({"planned-kill", "planned-kill-idle", "planned-kill-logged", "processes-terminated"})
+from agent.cli.ui.terminal import print_error, print_line
 
 
 class KillReporter:
-    """The reporter of the kills since `elapsed_s` before its creation."""
+    """The reporter of the kills since `elapsed_s` before its creation.
 
-    def __init__(self, client: AgentClient, elapsed_s: float = 0.0) -> None:
+    The warnings include all kills. The result of the command includes those of which `is_own` is true,
+    because another command may be moving another hierarchy at the same time.
+    """
+
+    def __init__(
+        self,
+        client: AgentClient,
+        elapsed_s: float = 0.0,
+        *,
+        is_own: Callable[[EventView], bool] = lambda _event: True,
+    ) -> None:
         self._client = client
         self._since_time = time.time() - elapsed_s
+        self._is_own = is_own
+        self._killed = set[str]()
+        self._printed = set[tuple[str, float, str]]()
 
-    def report(self) -> None:
-        """Print a warning for each application that was killed, and for the other terminated processes."""
+    def add(self, names: Iterable[str]) -> None:
+        """Record killed applications, by their tags or their units."""
+        self._killed.update(names)
+
+    def collect(self) -> list[EventView]:
+        """Record the kills in the cluster's events. Return their events and those of terminated processes."""
         try:
             history = self._client.history(HistoryQuery(severity="warning"))
         except ApiError:
-            return  # The command's result does not depend on the events.
-        for event in events_since(history, self._since_time):
-            if (event.phrase or {}).get("id") in _PHRASES:
+            return []  # The command's exit code does not depend on the events.
+        events = events_since(history, self._since_time)
+        self.add(event.tag for event in events if event.tag and _is_kill(event) and self._is_own(event))
+        return [event for event in events if _is_kill(event) or event.kind == "processes-terminated"]
+
+    def report(self) -> None:
+        """Collect the kills, and print one warning for each, and for the other terminated processes."""
+        for event in self.collect():
+            if (key := (event.node, event.time, event.text)) not in self._printed:
+                self._printed.add(key)
                 print_error(f"warning: on {event.node}, {event.text}")
+
+    def annotate(self, report: MoveReport) -> MoveReport:
+        """Return the `--json` output of a command with the recorded kills."""
+        return replace(report, killed=sorted(self._killed))
+
+    def print_last_line(self, *, json: bool) -> None:
+        """End a command's output with the recorded kills, if any. With `json`, the line goes to stderr."""
+        if self._killed:
+            verb = "was" if len(self._killed) == 1 else "were"
+            names = ", ".join(sorted(self._killed))
+            text = f"{names} {verb} killed during the stop, so unsaved data may be lost"
+            (print_error if json else print_line)(text)
+
+
+@contextmanager
+def ending_with_kills(options: Namespace) -> Iterator[KillReporter]:
+    """Print the kills that have happened during a guided command as its last line."""
+    kills = KillReporter(AgentClient(options.socket))
+    yield kills
+    if not getattr(options, "dry_run", False):
+        kills.collect()
+    kills.print_last_line(json=options.json)
+
+
+def _is_kill(event: EventView) -> bool:
+    return (event.kind, event.severity) == ("stop-forced", "alarm")

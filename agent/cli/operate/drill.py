@@ -66,6 +66,7 @@ CONFIRMATION_WARNINGS = {
 
 def drill(options: Namespace) -> int:
     """Run `kage drill`: show the plan, ask for confirmation, run the drill, and save and show its report."""
+    kills = KillReporter(AgentClient(options.socket))
     report = run_drill(options)
     if not isinstance(report, DrillReport):
         return report
@@ -79,6 +80,8 @@ def drill(options: Namespace) -> int:
             "cannot save the drill report; `kage events` still shows the measurements",
             "look for the cause in the agent's log: kage logs",
         )
+    kills.collect()
+    kills.print_last_line(json=options.json)
     return (
         exits.OK
         if all(result.reached and not result.returned for result in report.hierarchies)

@@ -20,6 +20,7 @@ from agent.cli.common import bystanders
 from agent.cli.common.goals import Goal, in_service_on, observe
 from agent.cli.common.kills import KillReporter
 from agent.cli.common.moves import MoveWatcher
+from agent.cli.common.overtime import OvertimeWarnings
 from agent.cli.common.polling import Observation, Waiter, WaitResult, all_of
 from agent.cli.ui.status import describe_actions, is_making_progress
 from agent.cli.ui.terminal import print_error, print_json, print_line
@@ -38,7 +39,7 @@ def leave(options: Namespace) -> int:
         for view in before.hierarchies
         if view.owner == before.node
     }
-    kills = KillReporter(client)
+    kills = KillReporter(client, is_own=lambda event: event.node == before.node)
     revocable = not _is_stop_command()
     is_forced = options.force or not revocable
     if revocable:  # A shutdown terminates every process, and must not wait for the search.
@@ -58,7 +59,7 @@ def leave(options: Namespace) -> int:
     kills.report()
     text = "; ".join(map(_describe_outcome, after.hierarchies)) or "There are no hierarchies to hand over"
     if options.json:
-        print_json((replace(result, text=text) if result.reached else result).to_report())
+        print_json(kills.annotate((replace(result, text=text) if result.reached else result).to_report()))
     elif result.reached:
         print_line(f"{text} (took {result.took_s:.1f} s)")
     else:
@@ -67,6 +68,7 @@ def leave(options: Namespace) -> int:
             f"not all hierarchies were handed over: {result.text}",
             f"{stays}`kage events` shows what happened",
         )
+    kills.print_last_line(json=options.json)
     return result.exit_code
 
 
@@ -98,14 +100,18 @@ def _await_handover(
     """Wait until the handover is complete, and return the result and the last status.
 
     Without `--require-handover`, a stopped hierarchy that no other node takes over is no failure. During a
-    host shutdown, the timeout starts when the local resources have stopped, which their own `remove` timeouts
+    host shutdown, the timeout starts when the local resources have stopped, which their own timeouts
     limit, and systemd would not restart an agent that exits.
     """
     waiter, unmet = Waiter.from_options(options), list[HierarchyView]()
     if _is_stop_command():
         waiter = replace(waiter, timeout_s=None, idle_s=waiter.timeout_s, reconnects=False)
 
+    warnings = OvertimeWarnings(client)
+
     def evaluate(status: StatusReport) -> Observation:
+        if waiter.shows_progress:
+            warnings.update(status)
         for view in status.hierarchies:
             if view.name not in goals and _is_pending(status, view):  # An earlier command began this move.
                 goals[view.name] = moves.departure(view.name, status.node)
@@ -121,7 +127,8 @@ def _await_handover(
         is_stopping = any(_is_stopping_locally(status, view) for view in unmet)
         if is_stopping and _is_stop_command():
             sd_notify.notify(f"EXTEND_TIMEOUT_USEC={options.timeout * 1_000 + EXIT_MARGIN_S * 1_000_000}")
-        return replace(all_of(observations), active=is_stopping)
+        combined = all_of(observations)
+        return replace(combined, active=is_stopping, has_overtime=is_stopping or combined.has_overtime)
 
     result, status = waiter.until(client.status, evaluate)
     if status.departing is False:

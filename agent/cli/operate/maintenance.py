@@ -23,6 +23,7 @@ from agent.cli.common.goals import (
 )
 from agent.cli.common.kills import KillReporter
 from agent.cli.common.moves import MoveWatcher
+from agent.cli.common.overtime import OvertimeWarnings
 from agent.cli.common.polling import Observation, Waiter, WaitResult, all_of, pending
 from agent.cli.ui.terminal import describe_refusal, print_error, print_json, print_line
 from agent.pools.reports import PoolShown
@@ -69,12 +70,14 @@ def _set_maintenance(
     if stop or move:
         kills.report()
     if options.json:
-        print_json((replace(result, text=response.text) if result.reached else result).to_report())
+        report = (replace(result, text=response.text) if result.reached else result).to_report()
+        print_json(kills.annotate(report))
     elif result.reached:
         _print_exceptions(status, options)
     else:
         stays = "" if result.timed_out else f"{options.name or 'every hierarchy'} stays in maintenance; "
         print_error(result.text, f"{stays}`kage status` shows the current state")
+    kills.print_last_line(json=options.json)
     return result.exit_code
 
 
@@ -163,7 +166,13 @@ def _wait(
     `--timeout` does not limit the starts on other nodes, because existing scripts allow no time for them.
     """
     waiter, fetch = Waiter.from_options(options), partial(_fetch, client, options)
-    goal = partial(_evaluate, options=options, evacuation=evacuation)
+    warnings = OvertimeWarnings(client)
+
+    def goal(reports: tuple[StatusReport, list[PoolShown] | None]) -> Observation:
+        if waiter.shows_progress and (options.stop or options.move):
+            warnings.update(reports[0])
+        return _evaluate(reports, options=options, evacuation=evacuation)
+
     result, (status, _) = waiter.until(fetch, goal)
     if result.timed_out and evacuation is not None and evacuation.has_left(status):
         rest, (status, _) = replace(waiter, timeout_s=None).until(fetch, goal)

@@ -39,7 +39,7 @@ from agent.cli.common.goals import (
 from agent.cli.common.kills import KillReporter
 from agent.cli.common.move_drain import DrainReporter
 from agent.cli.common.moves import MoveWatcher
-from agent.cli.common.polling import Waiter, WaitResult
+from agent.cli.common.polling import Observation, Waiter, WaitResult
 from agent.cli.common.standby import find_ready_standby
 from agent.cli.operate import service_all
 from agent.cli.ui.terminal import describe_refusal, print_error, print_json, print_line
@@ -282,42 +282,57 @@ def run_steps(
     client: AgentClient,
     options: Namespace,
     steps: Sequence[Step],
-    took_s: float = 0.0,
     *,
     undo: Callable[[WaitResult], WaitResult] | None = None,
 ) -> int:
     """Run the steps in order until one fails, print the outcome of the last one, and return the exit code.
 
-    `took_s` is the duration of the steps that have already run. If the first step definitely fails, `undo`
-    reverts it and amends its result.
+    If the first step definitely fails, `undo` reverts it and amends its result.
     """
-    step, *remaining = steps
-    kills = KillReporter(client)
-    response = step.send()
-    if response.accepted and not options.json:
-        print_line(response.text)
-    result = None
-    if response.accepted and not options.no_wait:
-        drain = DrainReporter(client, step.goal)
-        result = await_hierarchy(Waiter.from_options(options), client, step.name, drain.evaluate)
-        drain.report()
-        kills.report()
-        if undo is not None and not (result.reached or result.timed_out):
-            result = undo(result)
-        took_s += result.took_s
-        result = replace(result, took_s=took_s)
-    succeeded = response.accepted and (result is None or result.reached)
-    if succeeded and remaining:
-        return run_steps(client, options, remaining, took_s)
-    if options.json:
+    awaited = set[str]()
+
+    def evaluate(goal: Goal, hierarchy: HierarchyView) -> Observation:
+        awaited.add(hierarchy.name)
+        return goal(hierarchy)
+
+    kills = KillReporter(client, is_own=lambda event: event.hierarchy in awaited)
+    took_s = 0.0
+    pending = list(steps)
+    while True:
+        step = pending.pop(0)
+        response = step.send()
+        if response.accepted and not options.json:
+            print_line(response.text)
+        result = None
+        if response.accepted and not options.no_wait:
+            drain = DrainReporter(client, partial(evaluate, step.goal))
+            result = await_hierarchy(Waiter.from_options(options), client, step.name, drain.evaluate)
+            drain.report()
+            kills.report()
+            if undo is not None and step is steps[0] and not (result.reached or result.timed_out):
+                result = undo(result)
+            took_s += result.took_s
+            result = replace(result, took_s=took_s)
+        succeeded = response.accepted and (result is None or result.reached)
+        if not (succeeded and pending):
+            break
+    _print_outcome(response, result, kills, json=options.json)
+    if result is not None:
+        return result.exit_code
+    return exits.OK if succeeded else exits.REFUSED
+
+
+def _print_outcome(
+    response: AnswerReport, result: WaitResult | None, kills: KillReporter, *, json: bool
+) -> None:
+    """Print the end of a command. `result` is None if the command has not waited."""
+    if json:
         unawaited = MoveReport(accepted=response.accepted, reached=None, text=response.text, took_ms=0)
-        print_json(unawaited if result is None else result.to_report())
+        print_json(kills.annotate(unawaited if result is None else result.to_report()))
     elif not response.accepted:
         print_error(describe_refusal(response), "`kage status` shows the current state")
     elif result is not None and result.reached:
         print_line(f"{result.text} (took {result.took_s:.1f} s)")
     elif result is not None:
         print_error(result.text, "`kage events` shows what happened; `kage status` shows the current state")
-    if result is not None:
-        return result.exit_code
-    return exits.OK if succeeded else exits.REFUSED
+    kills.print_last_line(json=json)

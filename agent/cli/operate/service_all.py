@@ -47,7 +47,9 @@ class _Watcher:
             raise
         if not self._up:
             kills.report()
-        return self._report_result(round(result.took_s * 1_000))
+        code = self._report_result(round(result.took_s * 1_000), kills)
+        kills.print_last_line(json=self._quiet)
+        return code
 
     def _fetch(self) -> SequenceReport:
         client = self._client
@@ -94,13 +96,14 @@ class _Watcher:
         ]
         print_error(f"{reason}: {'; '.join(details)}", f"to resume, run: kage {self._do} --all")
 
-    def _report_result(self, took_ms: int) -> int:
+    def _report_result(self, took_ms: int, kills: KillReporter) -> int:
         state, failed = "in service" if self._up else "out of service", self._report.failed
         subject = "Everything else" if self._report.held else "Everything"
         text = f"still not {state}: {', '.join(failed)}" if failed else f"{subject} is {state}."
         if self._quiet:
             reasons = "; ".join(f"{name}: {reason}" for name, reason in failed.items())
-            print_json(MoveReport(accepted=True, reached=not failed, text=reasons or text, took_ms=took_ms))
+            report = MoveReport(accepted=True, reached=not failed, text=reasons or text, took_ms=took_ms)
+            print_json(kills.annotate(report))
         elif failed:
             print_error(text, "`kage status` and `kage pools` show the current state")
         else:

@@ -80,6 +80,7 @@ def _finish(options: Namespace, report: ChangeReport, hint: str, elapsed_s: floa
         report = follow_change(options, report, time.monotonic() - elapsed_s)
     kills.report()
     code = print_response(report, hint, json=options.json, refusal_prefix="")
+    kills.print_last_line(json=options.json)
     return exits.TIMED_OUT if report.outcome == "pending" else code
 
 

@@ -219,10 +219,17 @@ def start_unit(unit: str) -> None:
     systemctl("start", "--", unit)
 
 
-def stop_units(units: Sequence[str]) -> None:
-    """Stop units in reverse order, each with the services that it has triggered or wraps."""
+def stop_units(units: Sequence[str]) -> list[str]:
+    """Stop units in reverse order, each with the services that it has triggered or wraps.
+
+    Return those that systemd has killed, because they exceeded their stop timeouts.
+    """
+    killed = list[str]()
     for unit in reversed(units):
         status = asyncio.run(query_unit(run_async, unit))
         others = list(filter(is_running, (*status.activates, *status.connections, *status.parts)))
         if others or status.has_job or not status.stopped:
             systemctl("stop", "--", unit, *others)
+            stopped = others if status.stopped else [unit, *others]
+            killed += [name for name in stopped if asyncio.run(query_unit(run_async, name)).was_killed]
+    return killed

@@ -216,6 +216,18 @@ def test_units_stay_withheld_after_the_maintenance_has_expired(app, monkeypatch,
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("operation", ["protect", "add-directory", "restore", "unprotect", "destroy"])
+def test_last_line_reports_killed_unit(app, operation):
+    async def scenario(cluster):
+        await prepare(app, cluster, operation)
+        app.ignores_stop = True
+        output = await app.must("a", app.command(operation))
+        assert output.endswith(" was killed during the stop, so unsaved data may be lost\n"), output
+
+    simulate(scenario)
+
+
+@pytest.mark.slow
 def test_plan_is_stale_after_a_change_of_its_own_hierarchy_only(app):
     async def confirm_after(operation, words):
         task = await app.run_until(app.command(operation).removesuffix(" --yes"), steps, "_confirm", None)

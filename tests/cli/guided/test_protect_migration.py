@@ -41,6 +41,7 @@ class Host(Cluster):
     def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.me, self.options, self.folder = "db-01", Namespace(state_dir=folder / "state"), folder
         self.mounted, self.outage = set[str](), Mock()
+        self.kills = Mock()
         self.is_up, self.is_guarded, self.fails_on_mirror, self.writes = True, False, False, 0
         self.calls_left, self.fault = -1, BaseException()
         self.beside = list[str]()  # The leftovers of release 0.4.0.
@@ -104,9 +105,10 @@ class Host(Cluster):
         self.is_up = self.is_mounted or not self.is_guarded
         self._operate()
 
-    def _stop(self, *_: object) -> None:
+    def _stop(self, *_: object) -> list[str]:
         self._operate()
         self.is_up = False
+        return []
 
     def _verify(self, *_: object) -> None:
         self.start()

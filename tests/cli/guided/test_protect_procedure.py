@@ -330,6 +330,7 @@ class Site:
     def stop(self, units):
         self.events += [f"stop {unit}" for unit in units]
         self.running -= set(units)
+        return []
 
     def _run_program(self, *argv):
         unit = argv[-1]

@@ -62,6 +62,7 @@ class VirtualApplication:
         self.copies = {}  # The source of each bind mount.
         self.has_backup = False
         self.is_paused = False
+        self.ignores_stop = False  # Whether systemd has to kill the unit at each stop.
         self.is_mirror_ready = True
         self._delegated = {}
         self._monkeypatch = monkeypatch
@@ -144,6 +145,15 @@ class VirtualApplication:
         (here().start_resource if is_running else here().stop_resource)(name)
         self.write()
 
+    def _stop_units(self, units):
+        if units:
+            self._set_running(UNIT, False)
+        return list(units) if self.ignores_stop else []
+
+    def _remove_unit(self, tools):
+        if self._stop_units([UNIT]):
+            tools.report_kill("systemd has killed it")
+
     def _set_mounted(self, point, source, is_mounted):
         self.copies[Path(point)] = Path(source)
         self._set_running(f"{here().name}:{point}", is_mounted)
@@ -169,7 +179,7 @@ class VirtualApplication:
                 app._set_running(UNIT, True)
 
             async def remove(self):
-                app._set_running(UNIT, False)
+                app._remove_unit(self.tools)
 
             async def quick_check(self):
                 return Check.ok() if UNIT in here().running else Check.failed("it is stopped")
@@ -258,7 +268,7 @@ class VirtualApplication:
         patch(guard, "install_guard", AsyncMock())
         patch(guard, "remove_guard", AsyncMock())
         patch(system, "run", self._run_program)
-        patch(system, "stop_units", lambda units: units and self._set_running(UNIT, False))
+        patch(system, "stop_units", self._stop_units)
         patch(trial, "start_and_verify", lambda _, units: units and self._set_running(UNIT, True))
         patch(trial, "set_mounted", lambda _, item, mounted: self._set_mounted(item.path, item.copy, mounted))
         patch(Path, "is_mount", lambda path: path.is_absolute() and self._is_mounted(path))

@@ -199,6 +199,7 @@ def test_no_wait_prints_response_and_returns(
         "text": "begun",
         "took_ms": 0,
         "rolled_back": False,
+        "killed": [],
     }
 
 
@@ -289,6 +290,7 @@ def test_timeout_exits_4_with_json_report(
     assert report.pop("took_ms") >= 50
     assert report == {
         "rolled_back": False,
+        "killed": [],
         "accepted": True,
         "reached": False,
         "text": "timed out; current state: groupware is stopping on db-01.",

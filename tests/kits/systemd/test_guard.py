@@ -32,6 +32,8 @@ class Host:
         self.calls, self.folder, self.reload_fails = list[tuple[str, bool]](), folder, False
 
     async def __call__(self, *argv: str, **_options: object) -> str:
+        if argv[-1] == guard.SHUTDOWN_UNIT:
+            return "LoadState=loaded\nActiveState=active\n"
         if argv[0] != "systemctl" or argv[1] == "show":
             return "".join(f"{key}={value}\n" for key, value in self.state.items())
         if (verb := argv[2]) != "daemon-reload":

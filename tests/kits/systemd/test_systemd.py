@@ -16,6 +16,7 @@ import pytest
 from agent.core.enums import Action, Health
 from recovery_kits.contract import CommandFailed, KitError, Limits, WorksInPart
 from recovery_kits.systemd import SystemdKit
+from recovery_kits.systemd.guard import SHUTDOWN_UNIT
 from recovery_kits.systemd.kit import SystemdParameters
 from recovery_kits.testing import KitContract, tools
 from tests.kits.fakes import ScriptedRunner, command_failure
@@ -52,6 +53,8 @@ class FakeSystemctl:
     ) -> str:
         """Execute one of the systemctl subcommands that the kit uses."""
         assert argv[0] == "systemctl"
+        if argv[-1] == SHUTDOWN_UNIT:
+            return "LoadState=loaded\nActiveState=active\n"
         assert argv[-2:] == ("--", UNIT)
         verb = argv[1] if argv[1] != "--no-ask-password" else argv[2]
         if verb == "show":

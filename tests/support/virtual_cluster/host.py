@@ -95,6 +95,7 @@ class Host:
         self.guardian_deadline: Instant | None = None
         self.process: AgentProcess | None = None
         self._boots, self._is_enabled = 0, False
+        self._shutdown_timeout: asyncio.Timeout | None = None  # the running stop timeout of the shutdown unit
         self._guardian_timer: asyncio.TimerHandle | None = None
         self._commands: dict[Process, None] = {}
 
@@ -238,10 +239,12 @@ class Host:
         """Shut the host down cleanly: run the shutdown unit's `kage leave`, stop the agent and power off."""
         boot, unit = self._boots, "kagemusha-shutdown.service"
         with suppress(TimeoutError):
-            async with asyncio.timeout(int(_unit_setting(unit, r"TimeoutStopSec=(\d+)s"))):
+            async with asyncio.timeout(int(_unit_setting(unit, r"TimeoutStopSec=(\d+)s"))) as timeout:
+                self._shutdown_timeout = timeout
                 await self.kage(
                     *_unit_setting(unit, "ExecStop=-?/usr/bin/kage (.*)").split(), is_stop_command=True
                 )
+        self._shutdown_timeout = None
         if self._boots == boot:
             await self.stop_agent()
         if self._boots == boot:
@@ -288,9 +291,15 @@ class Host:
                 deadline / 1_000, self._fence, "the guardian's deadline passed", context=contextvars.Context()
             )
 
+    def _extend_shutdown(self, until_s: float) -> None:
+        if (timeout := self._shutdown_timeout) is not None and not timeout.expired():
+            timeout.reschedule(max(timeout.when() or 0, until_s))
+
     def notify_systemd(self, message: str) -> None:
-        if current_process().is_stop_command:
-            return  # The message is for the shutdown unit, whose timeout is not extended here.
+        if current_process().is_stop_command:  # The message is for the shutdown unit.
+            extended_s = self.cluster.loop.time() + int(message.partition("=")[2]) / 1e6
+            self.cluster.loop.call_soon_threadsafe(self._extend_shutdown, extended_s)
+            return
         assert self.process is not None
         for name, _, value in (line.partition("=") for line in message.splitlines()):
             if name == "READY":

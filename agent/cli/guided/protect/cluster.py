@@ -27,6 +27,7 @@ from agent.cli.common.goals import (
     in_service_on,
     recovered,
 )
+from agent.cli.common.kills import KillReporter
 from agent.cli.common.moves import MoveWatcher
 from agent.cli.common.polling import Observation, Waiter
 from agent.cli.guided import host
@@ -104,6 +105,7 @@ class Cluster:
     def __init__(self, options: Namespace) -> None:
         self.options, self.client = options, AgentClient(options.socket, APPLIED_WITHIN_S + 5)
         self.observer = Observer()
+        self.kills = KillReporter(self.client)
         self._refresh()
 
     def _refresh(self) -> None:

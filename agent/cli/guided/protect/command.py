@@ -11,6 +11,7 @@ from tomllib import TOMLDecodeError
 from typing import TypeVar
 
 from agent.cli import exits
+from agent.cli.common.kills import KillReporter, ending_with_kills
 from agent.cli.guided import host
 from agent.cli.guided.claim import Claim, stale_plan_error
 from agent.cli.guided.exclusion import lock_host
@@ -41,10 +42,15 @@ _Planned = TypeVar("_Planned")
 
 def protect(options: Namespace) -> int:
     """Run `kage protect`: show the plan, apply it, and wait until a standby is ready to take over."""
+    with ending_with_kills(options) as kills:
+        return _run_and_report(options, kills)
+
+
+def _run_and_report(options: Namespace, kills: KillReporter) -> int:
     try:
         with recording_failure():
             try:
-                return _run(options)
+                return _run(options, kills)
             except (ConfigEditError, TOMLDecodeError) as error:
                 cli = "choose another name with --name, or add the resources with `kage config apply FILE`"
                 hint = Sentence(message("guided-other-name"), cli=cli)
@@ -54,8 +60,9 @@ def protect(options: Namespace) -> int:
 
 
 @host.step_errors()
-def _run(options: Namespace) -> int:
+def _run(options: Namespace, kills: KillReporter) -> int:
     cluster, services = Cluster(options), ", ".join([options.service, *options.more_services])
+    cluster.kills = kills
     if options.standby:
         if options.test:
             raise StepError(

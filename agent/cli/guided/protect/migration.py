@@ -177,7 +177,7 @@ class Migration:
                 writers.require_none(self._mounted_copies(), application.unit_and_job_names)
             for unit in self._guarded:
                 guard.forbid_start(unit.name)
-            system.stop_units(application.unit_names)
+            self._cluster.kills.add(system.stop_units(application.unit_names))
             if self._may_have_run:  # The unmount would kill a writer.
                 writers.require_none(self._mounted_copies())
             for directory in application.directories:
@@ -311,7 +311,7 @@ class Migration:
         )
         stopped_at_s = time.monotonic()
         on_progress(Sentence(message("progress-stopping", units=application.unit_names)))
-        system.stop_units(application.unit_names)
+        self._cluster.kills.add(system.stop_units(application.unit_names))
         for copy, original in zip(copies, self._seal(), strict=True):
             copy.follow_source(original)
             copy.copy_idle()

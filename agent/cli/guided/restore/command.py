@@ -18,6 +18,7 @@ from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.aws import AwsError, AwsFault
 from agent.cli import exits
+from agent.cli.common.kills import ending_with_kills
 from agent.cli.guided.claim import Claim, stale_plan_error
 from agent.cli.guided.exclusion import lock_host
 from agent.cli.guided.restore import copies, sandbox
@@ -54,6 +55,11 @@ class BackupTestReport(msgspec.Struct, frozen=True, kw_only=True):
 
 def restore(options: Namespace) -> int:
     """Run `kage mirror restore`."""
+    with ending_with_kills(options):
+        return _restore(options)
+
+
+def _restore(options: Namespace) -> int:
     if options.test_command is not None and not options.test:
         print_error("--command applies only to a test", "add --test")
         return exits.USAGE

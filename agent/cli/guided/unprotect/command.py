@@ -7,9 +7,11 @@ import signal
 from argparse import Namespace
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from dataclasses import replace
 from functools import partial
 
 from agent.cli import exits
+from agent.cli.common.kills import ending_with_kills
 from agent.cli.guided import host, recording
 from agent.cli.guided.exclusion import lock_host
 from agent.cli.guided.steps import Outcome, Step, StepError, interrupt_on_signals, recording_failure, run_plan
@@ -33,13 +35,25 @@ def unprotect(options: Namespace) -> int:
         report.text = Sentence(message("guided-unprotected", name=options.name, node=planner.keeper))
         return steps
 
-    return _run(f"Unprotect {options.name}:", plan, options, options.name)
+    with ending_with_kills(options):
+        return _run(f"Unprotect {options.name}:", plan, options, options.name)
 
 
 def destroy(options: Namespace) -> int:
     """Run `kage cluster destroy`: unprotect every service, and remove the cluster from its hosts."""
     title = "Remove the cluster from this host:" if options.this_node else "Destroy the cluster:"
-    return _run(title, partial(destruction.plan, options), options, EVERYTHING)
+
+    def apply(step: Step) -> object:
+        kills.collect()  # The step may remove an agent, and with it the events of the earlier steps.
+        return step.apply()
+
+    def plan(report: Report, claims: Claims) -> list[Step]:
+        return [
+            replace(step, apply=partial(apply, step)) for step in destruction.plan(options, report, claims)
+        ]
+
+    with ending_with_kills(options) as kills:
+        return _run(title, plan, options, EVERYTHING)
 
 
 def _run(title: str, plan: Callable[[Report, Claims], list[Step]], options: Namespace, name: str) -> int:
