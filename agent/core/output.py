@@ -42,6 +42,11 @@ def with_output(text: Text, output: str) -> Text:
     return attach_output(message("clauses", clauses=[text]) if isinstance(text, str) else text, output)
 
 
+def quote_output(output: str) -> Phrase:
+    """Return the value for a placeholder that consists of output. It reads "(omitted)" until it is revealed."""
+    return attach_output(message("omitted"), output)
+
+
 def find_output(value: Any) -> str:
     """Return the first output that a phrase carries at any depth, or ""."""
     if isinstance(value, dict):
@@ -70,6 +75,8 @@ def reveal_output(value: Any) -> Any:
     phrase = {key: reveal_output(item) for key, item in value.items() if key != OUTPUT}
     if not (output := value.get(OUTPUT)):
         return phrase
+    if phrase == message("omitted"):
+        return output
     why = phrase.get("why")
     if not why:
         return message("about", what=Phrase(phrase), why=output)

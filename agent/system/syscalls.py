@@ -16,13 +16,6 @@ from collections.abc import Sequence
 # These numbers are the same on all architectures. glibc has functions for the calls only since version 2.36.
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
 _MFD_CLOEXEC, _RWF_NOWAIT = 1, 8  # From linux/memfd.h and linux/fs.h.
-_FSOPEN = 430
-_FSCONFIG = 431
-_FSMOUNT = 432
-_FS_CLOEXEC = 1  # Both FSOPEN_CLOEXEC and FSMOUNT_CLOEXEC in linux/mount.h.
-_FSCONFIG_CREATE = 6
-_PERF_EVENT_OPEN = {"x86_64": 298, "aarch64": 241}  # This number depends on the architecture.
-_PERF_CLOEXEC = 8
 _SETGROUPS = {"x86_64": 116, "aarch64": 159}
 _PR_SET_DUMPABLE = 4
 
@@ -59,23 +52,6 @@ def read_cached(file: int, size: int) -> bytes:
     memory = (ctypes.c_char * size).from_buffer(buffer)
     iovec = (ctypes.c_size_t * 2)(ctypes.addressof(memory), size)
     return bytes(buffer[: _call_libc("preadv2", file, ctypes.addressof(iovec), 1, 0, _RWF_NOWAIT)])
-
-
-def perf_event_open(attributes: bytes, thread: int) -> int:
-    """Return the descriptor of a counter that follows a thread. Raise ProcessLookupError if it has exited."""
-    if (number := _PERF_EVENT_OPEN.get(os.uname().machine)) is None:
-        raise OSError(errno.ENOSYS, "the number of perf_event_open is unknown for this architecture")
-    return _call_libc("syscall", number, attributes, thread, -1, -1, _PERF_CLOEXEC)
-
-
-def mount_detached(filesystem: str) -> int:
-    """Return a descriptor for the root of a virtual filesystem, which appears in no mount table."""
-    context = _call_libc("syscall", _FSOPEN, filesystem.encode(), _FS_CLOEXEC)
-    try:
-        _call_libc("syscall", _FSCONFIG, context, _FSCONFIG_CREATE, 0, 0, 0)
-        return _call_libc("syscall", _FSMOUNT, context, _FS_CLOEXEC, 0)
-    finally:
-        os.close(context)
 
 
 def set_file_credentials(uid: int, gid: int, groups: Sequence[int]) -> None:

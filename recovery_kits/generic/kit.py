@@ -157,7 +157,7 @@ class GenericKit(Kit[GenericParameters], FindsObstacles):
         try:
             await self._run(Action.CHECK, script)
         except CommandFailed as error:
-            return Check.failed(error.summary, output=_quote_output(error))
+            return Check.failed(error.summary, output=_select_output(error))
         except OSError as error:
             if error.filename == str(script):  # The script or its interpreter is missing.
                 return Check.failed(await _describe_failure(error, script))
@@ -191,7 +191,7 @@ class GenericKit(Kit[GenericParameters], FindsObstacles):
         try:
             await self._run(action, script)
         except CommandFailed as error:
-            raise self.error(action.value, error.summary, output=_quote_output(error)) from error
+            raise self.error(action.value, error.summary, output=_select_output(error)) from error
         except OSError as error:
             not_runnable = isinstance(error, FileNotFoundError | PermissionError)
             reason = await _describe_failure(error, script)
@@ -211,7 +211,7 @@ class GenericKit(Kit[GenericParameters], FindsObstacles):
         await run(str(script), *arguments, env=environment, log=self.tools.log)
 
 
-def _quote_output(error: CommandFailed) -> str:
+def _select_output(error: CommandFailed) -> str:
     """Return the last lines of a failed script, preceded by its decisive line."""
     return lead_with(find_decisive_line(error.output.split("\n")), error.last_lines)
 
