@@ -43,7 +43,7 @@ def with_output(text: Text, output: str) -> Text:
 
 
 def quote_output(output: str) -> Phrase:
-    """Return the value for a placeholder that consists of output. It reads "(omitted)" until it is revealed."""
+    """Return a placeholder's value that consists of output. It reads "(omitted)" until it is revealed."""
     return attach_output(message("omitted"), output)
 
 

@@ -58,6 +58,8 @@ class Cluster(Site):
     def __init__(self, setup: Setup, product: Path, log: TextIO, cleanup: ExitStack) -> None:
         super().__init__(setup.application, product, log, cleanup)
         self.setup = setup
+        # Most causes are a line of the application's log. An earlier release sends that to every destination.
+        self._destination = f"{_DESTINATION}\ninclude_output = true" if product == PROJECT else _DESTINATION
         self.until_repair = cleanup.enter_context(ExitStack())  # Holds the limits that a fault has set.
 
     def deploy(self) -> None:
@@ -80,7 +82,7 @@ class Cluster(Site):
         self._form()
         if not self.setup.tables:
             self._protect()
-        self.configure(self.setup.edit, f"{self.setup.tables}\n{_DESTINATION}")
+        self.configure(self.setup.edit, f"{self.setup.tables}\n{self._destination}")
 
     def _prepare_vpc(self) -> dict[str, tuple[Device, ...]]:
         self.run_outside(_PREPARE_VPC).require("the VPC", _PREPARE_VPC)

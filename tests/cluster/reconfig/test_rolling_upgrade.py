@@ -126,9 +126,15 @@ def check_key_of_0_4_0(cluster: Cluster, release: str) -> None:
         assert "Connection refused" in response.text
 
 
-def check_new_defaults_are_withheld(cluster: Cluster, release: str) -> None:
-    """Check that db-02 neither proposes nor accepts `defaults` that `release` on db-01 cannot load."""
+def check_newer_settings_are_withheld(cluster: Cluster, release: str) -> None:
+    """Check that db-02 neither proposes nor accepts the settings that `release` on db-01 cannot load."""
     api = cluster.api("db-02")
+    trusted = {"notify.trusted": {"kind": "script", "command": ["/bin/true"], "include_output": True}}
+    response = api.apply_config(overlay(api.config().text, trusted), dry_run=True)
+    assert "include_output" in response.text
+    assert "requires a newer agent than db-01" in response.text
+    if VERSIONS[release] == "0.7.0":
+        return
     proposed = new_hierarchy_keys(api.host("db-02", Inspect(hierarchy="new")).protocol_version)
     assert proposed == ({"defaults": "0.6"} if VERSIONS[release] == "0.6.0" else {})
     text = overlay(api.config().text, {f"hierarchy.{HIERARCHY}.defaults": "0.7"})
@@ -161,7 +167,7 @@ def test_rolling_upgrade_in_either_order_keeps_service_running(dark: Cluster, re
         assert response.accepted == (VERSIONS[release] != "0.2.0"), response.text
         assert response.accepted or "requires a newer agent than db-01" in response.text
         check_key_of_0_4_0(dark, release)
-        check_new_defaults_are_withheld(dark, release)
+        check_newer_settings_are_withheld(dark, release)
     assert "unreadable" not in dark.status("db-01").counters.dropped
     for to, asked_at in (("db-02", "db-02"), ("db-01", "db-01"), ("db-02", "db-01"), ("db-01", "db-02")):
         switch_over(dark, to, asked_at)
