@@ -43,7 +43,7 @@ from recovery_kits.linux.disks import (
     volume_serial,
 )
 from recovery_kits.linux.obstacles import FindsObstacles, StopScope
-from recovery_kits.mirror import disk, validation
+from recovery_kits.mirror import disk, udev_rule, validation
 from recovery_kits.mirror.control import Controls
 from recovery_kits.mirror.convert.mapping import LegMapping
 from recovery_kits.mirror.creation import DiskOccupiedError
@@ -314,6 +314,7 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
         # The previous kit instance may have created a mapping for the disk.
         self._array.disk = self._spec.leg
         await self._array.mark_as_adopted()  # An early release's only mark may be a leg, which can leave.
+        await udev_rule.install_rule(self._spec.uuid, self.tools)
         await self._wrappers.resume_abandoned()
         await self._settings.load(self.tools.log)
         await self._replica.load()
@@ -366,6 +367,7 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
             async with self._target.disk_lock:  # A conversion may be using the staging device.
                 if self._mapping.is_staged or await self._array.state() is None:
                     await self._mapping.apply(None)
+                    udev_rule.remove_rule(self._spec.uuid)
 
     def details(self) -> Mapping[str, Any]:
         """Return the mirror's status on this node, as described by `agent.api.reports.mirrors`."""

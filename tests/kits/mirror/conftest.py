@@ -9,7 +9,14 @@ from pathlib import Path
 import pytest
 
 from agent.process.runner import Runner
+from recovery_kits.mirror import udev_rule
 from tests.kits.mirror.nbd_servers import NbdSandbox
+
+
+@pytest.fixture(autouse=True)
+def _private_udev(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the kit from writing a rule for the host's udev."""
+    monkeypatch.setattr(udev_rule, "RUNTIME", tmp_path / "udev")
 
 
 @pytest.fixture
