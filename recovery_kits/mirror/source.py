@@ -44,6 +44,7 @@ from recovery_kits.mirror.replication.leg_policy import MemberStatus
 from recovery_kits.mirror.replication.link import former_peers
 from recovery_kits.mirror.replication.resync_pacer import ResyncPacer
 from recovery_kits.mirror.replication.resync_queue import ResyncQueue
+from recovery_kits.mirror.replication.stray_disks import StrayDisks
 from recovery_kits.mirror.replication.sweep import sweep_after_resyncs
 from recovery_kits.mirror.replication.unsent import UnsentWrites
 from recovery_kits.mirror.spec import MirrorSpec
@@ -111,6 +112,7 @@ class Source:
             are_all_responsive=lambda: all(leg.is_responsive for leg in self.controllers.values()),
             local_latency_ms=self._disk_latency_ms,
             is_forced=lambda: voters is not None and voters.is_forced(),
+            remove_stray_disks=lambda: self._stray_disks.remove(),  # noqa: PLW0108 (it is created below)
         )
         self.controllers: Mapping[str, LegController] = {
             node: LegController(node, hands) for node in spec.peers
@@ -125,6 +127,9 @@ class Source:
         )
         self.generations = GenerationWriter(hands, self.controllers, voters, self._is_local_in_sync)
         self._former_controllers = [LegController(node, hands) for node in former_peers(spec)]
+        self._stray_disks: StrayDisks = StrayDisks(
+            hands, lambda: (*self.controllers.values(), *self._former_controllers)
+        )
         self._disk_stall = StallTimer(MAX_POLL_GAP_MS)
         self._probe_stalled_ms = (
             0  # the time for which the periodic read of the local disk has been timing out
@@ -196,6 +201,7 @@ class Source:
                 group.create_task(self._probe_disk())
                 group.create_task(self.generations.run())
                 group.create_task(self._maintain_bitmap())
+                group.create_task(self._remove_stray_disks())
                 group.create_task(
                     sweep_after_resyncs(self._array, self.bitmap_lock, self._may_sweep, self._tools.log)
                 )
@@ -404,6 +410,22 @@ class Source:
                     reported = str(error)
             await asyncio.sleep(_CHECK_INTERVAL_S)
 
+    async def _remove_stray_disks(self) -> None:
+        """Take each disk that another program adds to the array out of use. Runs until cancelled."""
+        reported = ""
+        while True:
+            await asyncio.sleep(POLL_INTERVAL_S)
+            if self.state is None or not self._stray_disks.find(self.state):
+                continue
+            try:
+                async with self.bitmap_lock:
+                    await self._stray_disks.remove()
+            except (OSError, NbdError, CommandFailed) as error:
+                if str(error) != reported:
+                    self._tools.log(f"cannot remove a stray disk from the array, and will try again: {error}")
+                reported = str(error)
+                await asyncio.sleep(_CHECK_INTERVAL_S)
+
     async def _restore_bitmap(self) -> None:
         async with self.bitmap_lock:
             state = await self._array.state()
@@ -452,6 +474,8 @@ class Source:
             self._state_error_logged = False
             if state is None or not state.is_started:
                 return  # The kit's `quick_check` reports this failure.
+            if self.state is None:
+                self._stray_disks.adopt_local_disk(state)
             self.state = state
             counters, now = read_io_counters(self._disk_name), clock_ms()
             self._disk_stall.update(now, counters)
@@ -471,8 +495,7 @@ class Source:
         self._in_sync_set.propose(in_sync)
 
     def _is_local_in_sync(self) -> bool:
-        local = self.state.member(self._disk_name) if self.state is not None else None
-        return local is not None and not local.faulty and not local.bad_blocks
+        return self.state is not None and self._stray_disks.is_local_in_sync(self.state)
 
     async def _run_controller(self, controller: LegController) -> None:
         """Run the steps of one target's leg controller until cancelled."""

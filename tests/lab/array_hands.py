@@ -62,10 +62,15 @@ class ArrayDriver:
         """
         needed = await self.union(f"/dev/{device}")
         if isinstance(needed, FullResync):
-            await self.array.add(device)
+            await self.add(device)
             return needed.reason
         await self.array.re_add(device, needed)
         return len(needed)
+
+    async def add(self, device: str) -> None:
+        """Add a leg to the array with a full resync."""
+        await self.array.renew_bitmap()
+        await self.array.add(device)
 
     async def re_add(self, device: str, ranges: list[list[int]]) -> None:
         """Re-add a leg to the array, and resync the given ranges of chunks."""

@@ -101,16 +101,12 @@ USE_MAPPED_DISK: tuple[Call, ...] = (
 def test_diverged_legs_are_equal_after_resync_of_both_bitmaps(node: Node) -> None:
     before = node.last_result(*DIVERGE, differing("loop1", "loop2"))
     assert before == [*range(10, 35), *range(200, 205)]
-    copied, missing, again, *_, after = node.run(
-        ("on", "/dev/loop2"),
-        ("rejoin", "loop1"),
-        "idle",
-        ("re_add", "loop1", []),
-        "stop",
-        differing("loop1", "loop2"),
-    )[1:]
-    assert (copied, missing, again) == (len(before), 0, None)
-    assert after == []
+    _, copied, missing, again = node.run(
+        ("on", "/dev/loop2"), ("rejoin", "loop1"), "idle", ("re_add", "loop1", [])
+    )
+    assert (copied, missing) == (len(before), 0)
+    assert "another program has added loop1" in again["error"]
+    assert node.last_result(("on", "/dev/loop2"), "stop", differing("loop1", "loop2")) == []
 
 
 def test_assemble_reclaims_leg_from_inactive_array(node: Node) -> None:
@@ -185,10 +181,11 @@ def test_create_rejects_disk_that_is_not_blank(node: Node) -> None:
     assert "is not blank" in refused["error"]
 
 
-def test_array_operations_are_idempotent(node: Node) -> None:
+def test_array_operations_other_than_additions_are_idempotent(node: Node) -> None:
     steps: list[Call] = ["create", ("add", "loop2"), "idle", ("fail", "loop2"), ("remove", "loop2"), "stop"]
     steps += ["assemble", ("re_add", "loop2", [[0, 5]]), "thaw", "idle"]
-    assert node.last_result(*(each for step in steps for each in (step, step))) == 0
+    repeated = (each for step in steps for each in [step] * (1 if step[0] in {"add", "re_add"} else 2))
+    assert node.last_result(*repeated) == 0
 
 
 def test_array_continues_degraded_after_local_disk_error(node: Node) -> None:

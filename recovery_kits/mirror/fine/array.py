@@ -23,7 +23,7 @@ from recovery_kits.mirror.md.bitmap import HEADER_BYTES, new_header, with_events
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.leg import Leg, Read
 from recovery_kits.mirror.md.superblock import SECTOR, SUPERBLOCK_AT, NoLeg
-from recovery_kits.mirror.md.sysfs import ArrayState, kernel_name
+from recovery_kits.mirror.md.sysfs import ArrayState, MemberState, kernel_name
 from recovery_kits.mirror.spec import MirrorSpec
 
 _NEVER_OUT_OF_DATE = 1 << 62  # an event counter
@@ -94,15 +94,17 @@ class FineArray(Array):
             )
         return replace(returning, bitmap=replace(returning.bitmap, dirty=Chunks(bits=bits)))
 
-    async def re_add(self, device: str, chunks: Chunks) -> None:
+    async def re_add(self, device: str, chunks: Chunks) -> MemberState:
         """Re-add a returning leg, and record that it is a member."""
-        await super().re_add(device, chunks)
+        member = await super().re_add(device, chunks)
         await self._record_member(device, chunks)
+        return member
 
-    async def add(self, device: str) -> None:
+    async def add(self, device: str) -> MemberState:
         """Add a new leg, and record that it is a member."""
-        await super().add(device)
+        member = await super().add(device)
         await self._record_member(device, Chunks())  # md/resume.py derives the rest of a full resync.
+        return member
 
     async def remove(self, device: str) -> None:
         """Remove a faulty leg from the array, and then its wrapper."""

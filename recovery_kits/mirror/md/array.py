@@ -10,12 +10,11 @@ Invariants:
 - A returning leg is re-added only while resync is frozen, and only after all chunks that it needs have been
   marked dirty in the running bitmap and read back from the disk. md evaluates its bitmap only once, when the
   resync starts.
-- The array gets a new bitmap before every full resync, so that an older leg is never mistaken for a leg that
-  the current bitmap still describes (see rejoin.py).
 - A bitmap is removed only after its replacement is known to fit on every leg.
 - md copies data from the local leg, unless it cannot read that leg. A resync reads the first leg that is not
   write-mostly. A `repair` pass would copy from the lowest slot, so none may cover any data.
-- Every method is idempotent and may be interrupted.
+- `add` and `re_add` fail if the leg is a member already, because another program may have added it.
+- Every method may be interrupted, and every other method is idempotent.
 """
 
 from __future__ import annotations
@@ -262,13 +261,19 @@ class Array:
             else:
                 return
 
-    async def re_add(self, device: str, chunks: Chunks) -> None:
-        """Re-add a returning leg and start a bitmap-based resync of `chunks` to it.
+    async def mark_missing(self, chunks: Chunks) -> None:
+        """Durably mark `chunks` as missing from an absent leg, so that its next resync copies them."""
+        if chunks:
+            await self.stop_sweep()
+            async with self._frozen():
+                await self._mark_dirty(chunks)
+
+    async def re_add(self, device: str, chunks: Chunks) -> MemberState:
+        """Re-add a returning leg, start a bitmap-based resync of `chunks` to it, and return the member.
 
         If the leg's full resync was interrupted, the chunks after its checkpoint are copied as well.
         """
-        if await self._is_member(device):
-            return
+        await self._require_absent(device)
         await self._make_portable(f"/dev/{device}")
         leg = await self.read_member(device)
         await self.stop_sweep()
@@ -279,17 +284,16 @@ class Array:
                 await self._blocking.run(lambda: mark_resumable(Path("/dev") / device, leg))
             async with self._as_member(f"/dev/{device}") as member:
                 await self._manage("--re-add", "--write-mostly", member)
+        return await self._require_member(device)
 
-    async def add(self, device: str) -> None:
-        """Add a leg to the array and start a full resync to it.
+    async def add(self, device: str) -> MemberState:
+        """Add a leg, start a full resync to it, and return the member. Call `renew_bitmap` first.
 
         Every chunk is marked dirty first, so that the bitmap records the remaining work if the resync is
         interrupted. This step is skipped while a second leg is missing: md then clears no bits, so only the
         leg's checkpoint can record the progress.
         """
-        if await self._is_member(device):
-            return
-        await self.renew_bitmap()
+        await self._require_absent(device)
         if isinstance(await self._read_metadata(Path("/dev") / device), Leg):
             await self._mdadm("--zero-superblock", f"/dev/{device}")
         async with self._frozen():
@@ -301,6 +305,7 @@ class Array:
             # Set the flag through sysfs, because mdadm 4.2 marks a leg as faulty in its superblock when it
             # adds the leg with --write-mostly.
             await self._set_member_state(device, "writemostly")
+        return await self._require_member(device)
 
     async def note_blank_space(self) -> None:
         """Record on the leg of a new array that only the chunks in its bitmap hold data."""
@@ -720,13 +725,14 @@ class Array:
         state = await self.state()
         return state is not None and state.is_started
 
-    async def _is_member(self, device: str) -> bool:
-        """Return whether `device` is a working leg of the array. If it is a faulty leg, remove it first."""
-        member = await self._member(device)
-        if member is not None and member.faulty:
-            await self.remove(device)
-            return False
-        return member is not None
+    async def _require_absent(self, device: str) -> None:
+        if await self._member(device) is not None:
+            raise self._error(f"another program has added {device} to the array, so it is attached again")
+
+    async def _require_member(self, device: str) -> MemberState:
+        if (member := await self._member(device)) is None:
+            raise self._error(f"{device} has left the array while it was being added")
+        return member
 
     async def _member(self, device: str) -> MemberState | None:
         state = await self.state()

@@ -35,7 +35,7 @@ _BAD_BLOCK_LOG_BYTES = 4096
 _ROLES_AT = 256
 _MAX_ROLES = (SUPERBLOCK_BYTES - _ROLES_AT) // 2
 LAST_SLOT: Final = 0xFEFF  # Higher role values mean "spare", "faulty" or "journal".
-_FAULTY = 0xFFFE
+_FAULTY, _SPARE = 0xFFFE, 0xFFFF
 _UPDATE_SECONDS = (1 << 40) - 1  # mask for the seconds of a timestamp; the higher bits are microseconds
 _WRITE_MOSTLY = 1
 _RESYNC_OFFSET_AT = 208
@@ -226,6 +226,16 @@ def without_other_legs(block: bytes) -> bytes:
     for number, role in enumerate(leg.roles):
         if number != leg.number and role <= LAST_SLOT:
             struct.pack_into("<H", changed, _ROLES_AT + 2 * number, _FAULTY)
+    return with_feature(bytes(changed), Feature(0))
+
+
+def as_spare(block: bytes) -> bytes:
+    """Return a copy of the raw superblock `block` whose leg has no slot, so that md must copy everything."""
+    leg, changed = parse_superblock(block), bytearray(block)
+    if isinstance(leg, NoLeg):
+        raise OSError(leg.problem)
+    if leg.slot is not None:
+        struct.pack_into("<H", changed, _ROLES_AT + 2 * leg.number, _SPARE)
     return with_feature(bytes(changed), Feature(0))
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 import errno
 import os
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from uuid import UUID
 
@@ -66,6 +66,8 @@ class MemberState:
     bad_blocks: bool  # Some writes failed, and md recorded the blocks as bad instead of failing the leg.
     in_flight: InFlight
     wrapper: str = ""  # the kernel name of the device between md and the leg, if any (see the package fine)
+    # This number changes whenever the device is added to an array.
+    membership: int = field(default=0, compare=False)
 
     @property
     def is_recovering(self) -> bool:
@@ -288,6 +290,7 @@ def _member(folder: Path) -> MemberState:
         errors=int(_read_attribute(folder / "errors")),
         bad_blocks=bool(_read_attribute(folder / "bad_blocks")),
         in_flight=_in_flight(folder / "block"),
+        membership=folder.stat().st_ino,  # This comes last, so that a new member never gets an old number.
     )
 
 

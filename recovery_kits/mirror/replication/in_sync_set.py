@@ -42,6 +42,11 @@ class InSyncSet:
         """Return whether `node` is in the latest in-sync set that this agent has learned from the voters."""
         return node in self._replicas.in_sync()
 
+    @property
+    def is_empty(self) -> bool:
+        """Return whether this agent has not learned any in-sync set from the voters, as for a new mirror."""
+        return not self._replicas.in_sync()
+
     def is_going_down(self, node: str) -> bool:
         """Return whether the host of `node` is shutting down, so that its replica is about to disappear."""
         return self._replicas.is_going_down(node)

@@ -101,7 +101,7 @@ class LagTracker:
         offset, chunk = local.superblock.data_offset_bytes, local.bitmap.header.chunk_bytes
         lacking = self._unsent.unsent_chunks(self._node, offset, chunk)
         return (
-            FullResync("there is no record of which writes the previous relay had not yet sent to the target")
+            FullResync("there is no record of which writes the target lacks")
             if lacking is None
             else to_copy | lacking
         )

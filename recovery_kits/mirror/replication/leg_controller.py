@@ -3,6 +3,11 @@
 Invariants:
 - A leg executes one step at a time. A leg that waits does not block the other legs.
 - A failed step is reported in `LegController.last_error` and retried with backoff.
+- A leg gets its NBD device only after the disks show what the leg lacks: the array's bitmap marks those
+  chunks, or the leg has lost its slot. Any program can add the device, and md then overwrites the leg's own
+  metadata, from which the resync was planned.
+- The array gets a new bitmap before every full resync, so that an older leg is never mistaken for a leg that
+  the current bitmap still describes (see md/rejoin.py).
 """
 
 from __future__ import annotations
@@ -37,14 +42,16 @@ from recovery_kits.mirror.md.superblock import (
     SUPERBLOCK_BYTES,
     NoLeg,
     NoLegKind,
+    as_spare,
     with_raid_disks,
 )
-from recovery_kits.mirror.md.sysfs import IDLE
+from recovery_kits.mirror.md.sysfs import IDLE, MemberState
 from recovery_kits.mirror.nbd.negotiation import Session
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.recording.record import BlockRecord, Phase
 from recovery_kits.mirror.recording.supervisor import Recording, fail_leg
 from recovery_kits.mirror.relay.launcher import RelayLauncher
+from recovery_kits.mirror.replication.attachment import Attachment
 from recovery_kits.mirror.replication.denials import DENIAL_REASON
 from recovery_kits.mirror.replication.handover import Handover, ReturnSchedule
 from recovery_kits.mirror.replication.in_sync_set import InSyncSet
@@ -80,6 +87,10 @@ _DENIAL_REPORT_MS = 600_000  # A denial by SELinux explains the leg's trouble fo
 _STEP_ERRORS = (NbdError, CommandFailed, LegRefusedError, ResyncQueuedError, OSError)
 
 
+async def _do_nothing() -> None:
+    pass
+
+
 @dataclass(frozen=True, kw_only=True)
 class LegContext:
     """The objects and callbacks that all leg controllers of one mirror share."""
@@ -100,6 +111,7 @@ class LegContext:
     recording: Recording | None = None  # Without it, every absence and new connection costs a bitmap resync.
     are_all_responsive: Callable[[], bool] = lambda: True  # See `LegController.is_responsive`.
     is_forced: Callable[[], bool] = lambda: False  # See `Generations.is_forced`.
+    remove_stray_disks: Callable[[], Awaitable[None]] = _do_nothing  # See `StrayDisks.remove`.
 
 
 class LegController:
@@ -109,6 +121,10 @@ class LegController:
         self.node, self._context = node, context
         self.link = Link(context.spec, node, context.relays, context.unsent)
         self._lag = LagTracker(node, context.spec, context.unsent)
+        self._attachment = Attachment(context.spec, node, context.log)
+        self._is_adding = False  # The leg may be a member that this controller has not recorded yet.
+        self._is_foreign = False  # The leg is a member that no agent has recorded.
+        self._has_lost_bitmap = False  # md may have overwritten the only record of the leg's own writes.
         self.paused = False  # An operator has paused replication to this target.
         self.must_reattach = False  # The leg must be detached and attached again.
         self.full_resync_requested = False  # An operator has requested a full resync for the next attach.
@@ -180,11 +196,15 @@ class LegController:
         status, now = member_status(md_member), self._context.clock_ms()
         self._slot = md_member.slot if md_member is not None else self._slot
         self._array_state = state
+        if self.in_sync is None and md_member is not None:
+            self._adopt_member(md_member)
         if self.is_recorded:  # The kernel's timeouts watch the recorder.
             self.member, self.in_sync = MemberStatus.ABSENT, False
             return
         if self._record is not None:  # md's view changes briefly; `Recording.find_problem` detects failures.
             status = MemberStatus.COPYING
+        else:
+            status = self._check_attachment(md_member, status)
         if self.in_sync is None:
             self.in_sync = status is MemberStatus.IN_SYNC and self._context.in_sync_set.is_listed(self.node)
         self.member = self._lag.update(status, now, in_sync=self.in_sync)
@@ -197,6 +217,30 @@ class LegController:
         self._health.update(now, self.link, in_sync=self.member is MemberStatus.IN_SYNC, excluded=excluded)
         self._track_resync(now, state)
         self._update_queue()
+
+    def _adopt_member(self, member: MemberState) -> None:
+        """Evaluate the member that was in the array when this controller started."""
+        is_listed = member.in_sync and self._context.in_sync_set.is_listed(self.node)
+        if is_listed or self._record is not None:
+            self._attachment.record(member)
+        elif not self._attachment.matches(member) and self.node in self._context.spec.peers:
+            # An agent makes every target write-mostly, so this leg is a former source. An earlier release
+            # connects such a leg before it marks the chunks that only the leg has written.
+            self._has_lost_bitmap = not member.write_mostly
+
+    def _check_attachment(self, member: MemberState | None, status: MemberStatus) -> MemberStatus:
+        """Return md's `status` of the leg, or a worse one unless an agent has added the leg."""
+        if member is None or self._attachment.matches(member):
+            return status
+        if self._is_adding:
+            return MemberStatus.COPYING if status is MemberStatus.IN_SYNC else status
+        if not self._is_foreign and status is not MemberStatus.FAULTY:
+            self._context.log(
+                f"{self.node}: there is no record that the agent has added {member.name} to the array, "
+                "so the replica is not in sync and is attached again"
+            )
+        self._is_foreign = True
+        return MemberStatus.FAULTY
 
     @property
     def is_responsive(self) -> bool:
@@ -558,7 +602,10 @@ class LegController:
         if self._record is None:
             await fail_leg(array, self.link, device)
         await self._end_recording(reason or f"{self.node} was detached")
+        if self._has_lost_bitmap:
+            await self._context.unsent.require_full_resync(self.node)
         await array.remove(device)
+        self._is_foreign = self._has_lost_bitmap = False
         self._context.queue.release(self.node)
         self.link.find_device()
         self.must_reattach = False
@@ -599,16 +646,9 @@ class LegController:
             progress = self._plan_progress(local, remote, to_copy)
             progress.resumed = progress.resumed and not is_seeded
             self._context.queue.acquire(self.node, full=progress.kind == FULL)
-            await self._lag.before_connect()
-            await self.link.connect(session)
-        self._health.record_attach()
-        try:
             async with asyncio.timeout(_ADD_TIMEOUT_S), self._context.add_lock:
-                await self._run_with_stall_timeout(self._add(local, to_copy, progress))
-        except BaseException:
-            self.progress = None
-            await self.link.disconnect()
-            raise
+                await self._prepare_resync(session, local, remote, to_copy)
+                await self._connect_and_add(session, to_copy, progress)
         if serves_request:
             self.full_resync_requested = False
         self._handover_attempts_left = 0
@@ -685,20 +725,52 @@ class LegController:
             kind, Extents(size_bytes, to_copy, local.bitmap.header.chunk_bytes), now, resumed=resumed
         )
 
-    async def _add(self, local: Leg, to_copy: Chunks | FullResync, progress: Progress) -> None:
+    async def _prepare_resync(
+        self, session: Session, local: Leg, remote: Leg | NoLeg, to_copy: Chunks | FullResync
+    ) -> None:
+        """Make any resync of the leg copy `to_copy`, even one that another program starts."""
         array = self._context.array
-        self._unused_seeds.clear()
+        await self._context.remove_stray_disks()
         await array.set_raid_disks(1 + len(self._context.spec.peers))
-        self.progress, self._resync_kind = progress, progress.kind
         if isinstance(to_copy, FullResync):
-            self._context.log(f"{self.node}: starting a full resync: {to_copy.reason}")
-            await array.add(self.link.device)
+            await array.renew_bitmap()
+            if isinstance(remote, Leg):
+                block = await session.read(SUPERBLOCK_AT, SUPERBLOCK_BYTES)
+                await session.write(SUPERBLOCK_AT, as_spare(block))
             return
         if _bitmap_identity(await self._read_local_leg()) != _bitmap_identity(local):
             raise OSError(errno.EAGAIN, "the mirror's bitmap was replaced while this leg was being attached")
-        if progress.kind == FULL:
-            self._context.log(f"{self.node}: resuming the full resync at {progress.details()['percent']} %")
-        await array.re_add(self.link.device, to_copy)
+        await array.mark_missing(to_copy)
+
+    async def _connect_and_add(
+        self, session: Session, to_copy: Chunks | FullResync, progress: Progress
+    ) -> None:
+        await self._lag.before_connect()
+        self._is_adding = True
+        try:
+            await self.link.connect(session)
+            self._health.record_attach()
+            await self._run_with_stall_timeout(self._add(to_copy, progress))
+        except BaseException:
+            self.progress = None
+            await self.link.disconnect()
+            raise
+        finally:
+            self._is_adding = False
+
+    async def _add(self, to_copy: Chunks | FullResync, progress: Progress) -> None:
+        array = self._context.array
+        self._unused_seeds.clear()
+        self.progress, self._resync_kind = progress, progress.kind
+        if isinstance(to_copy, FullResync):
+            self._context.log(f"{self.node}: starting a full resync: {to_copy.reason}")
+            member = await array.add(self.link.device)
+        else:
+            if progress.kind == FULL:
+                percent = progress.details()["percent"]
+                self._context.log(f"{self.node}: resuming the full resync at {percent} %")
+            member = await array.re_add(self.link.device, to_copy)
+        self._attachment.record(member)
 
     async def _include(self) -> None:
         """Bring the leg's bitmap up to date, then mark the replica for inclusion in the in-sync set.

@@ -18,7 +18,7 @@ import pytest
 from agent.core.ids import Instant
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.leg import Leg, read_leg
-from recovery_kits.mirror.md.sysfs import ArrayState
+from recovery_kits.mirror.md.sysfs import ArrayState, MemberState
 from recovery_kits.mirror.nbd.io_stats import IoCounters
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.relay.backlog import LagReport
@@ -65,6 +65,9 @@ class FakeSession(Image):
 
     async def read(self, offset: int, length: int) -> bytes:
         return await self(offset, length)
+
+    async def write(self, offset: int, content: bytes) -> None:
+        self._content = self._content[:offset] + content + self._content[offset + len(content) :]
 
     async def rewrite(self, offset: int, length: int) -> None:
         await self(offset, length)
@@ -146,6 +149,8 @@ class World:
         self.bitmap_failures = 0  # The number of times that writing the leg's bitmap will still fail.
         self.queue = ResyncQueue()
         self.chunks: Chunks | None = None  # The chunks that were passed to the most recent `re_add`.
+        self.marked = Chunks()  # The chunks that were passed to `mark_missing`.
+        self.renewals = 0  # The number of times that the bitmap was replaced.
         context = LegContext(
             spec=spec,
             array=self,  # type: ignore[arg-type]
@@ -209,14 +214,23 @@ class World:
         self.actions.append(f"remove {device}")
         self.leg = self.index = None
 
-    async def add(self, device: str) -> None:
-        self.actions.append(f"add {device}")
-        self.leg = {"slot": 1, "in_sync": False}
+    async def renew_bitmap(self) -> None:
+        self.renewals += 1
 
-    async def re_add(self, device: str, chunks: Chunks) -> None:
+    async def mark_missing(self, chunks: Chunks) -> None:
+        self.marked |= chunks
+
+    async def add(self, device: str) -> MemberState:
+        return self._join(f"add {device}")
+
+    async def re_add(self, device: str, chunks: Chunks) -> MemberState:
         self.chunks = chunks
-        self.actions.append(f"re-add {device}")
+        return self._join(f"re-add {device}")
+
+    def _join(self, action: str) -> MemberState:
+        self.actions.append(action)
         self.leg = {"slot": 1, "in_sync": False}
+        return member(self.device, **self.leg)
 
     async def sector_bytes(self) -> int:
         return 512

@@ -36,7 +36,7 @@ class WritableSession(FakeSession):
         self._world = world
 
     async def write(self, offset, content):
-        self._content = self._content[:offset] + content + self._content[offset + len(content) :]
+        await super().write(offset, content)
         self._world.image = self._content
 
     async def rewrite(self, offset, length):

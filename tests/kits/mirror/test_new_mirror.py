@@ -17,7 +17,7 @@ from recovery_kits.mirror.md.rejoin import chunks_to_resync
 from recovery_kits.mirror.md.superblock import as_new_leg
 from recovery_kits.mirror.nbd.io_stats import IoCounters
 from recovery_kits.mirror.replication import equalizer
-from tests.kits.mirror.controller_harness import SPEC, FakeSession, World
+from tests.kits.mirror.controller_harness import SPEC, World
 from tests.kits.mirror.kit_harness import RUNNING, member
 from tests.kits.mirror.legs import DEVICES, MIB, DiskLeg, Image
 from tests.kits.mirror.voters import reporting_to_voters
@@ -68,11 +68,7 @@ async def test_interrupted_attachment_passes_its_seed_on_until_md_has_used_it(mo
         await asyncio.sleep(0)
         return image[:4096] + as_new_leg(image[4096:8192], 1, disk_bytes) + image[8192:]
 
-    async def write(session, offset, content):
-        session._content = session._content[:offset] + content + session._content[offset + len(content) :]
-
     world.take_seed = take_seed
-    monkeypatch.setattr(FakeSession, "write", write, raising=False)
     async with reporting_to_voters(world.in_sync_set):
         attempt = asyncio.create_task(world.run_steps(10))
         await is_taken.wait()

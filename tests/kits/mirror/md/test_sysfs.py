@@ -214,6 +214,24 @@ def test_re_add_aborts_and_thaws_array_if_dirty_bits_are_not_persisted(
     assert run.calls == []
 
 
+@pytest.mark.parametrize("is_full", [False, True], ids=["re-add", "add"])
+def test_leg_that_is_already_a_member_is_not_taken_as_added(tmp_path: Path, is_full: bool) -> None:
+    add_member(add_array(tmp_path, "md127", ARRAY_UUID, STARTED), "nbd0", "in_sync", "1")
+    array = array_in(tmp_path, ScriptedRunner())
+    with pytest.raises(OSError, match="another program has added nbd0"):
+        asyncio.run(array.add("nbd0") if is_full else array.re_add("nbd0", Chunks()))
+
+
+def test_membership_changes_when_a_leg_is_added_again(tmp_path: Path) -> None:
+    block = add_array(tmp_path, "md127", ARRAY_UUID, STARTED)
+    add_member(block, "nbd0", "in_sync", "1")
+    before = read_state(block).members[0].membership
+    assert read_state(block).members[0].membership == before
+    (block / "md/dev-nbd0").rename(tmp_path / "removed")
+    add_member(block, "nbd0", "in_sync", "1")
+    assert read_state(block).members[0].membership not in {0, before}
+
+
 def test_array_uuid_is_derived_from_cluster_and_tag() -> None:
     assert array_uuid("garoon", "mirror-r0") == ARRAY_UUID
     assert len({array_uuid("garoon", "a"), array_uuid("garoon", "b"), array_uuid("other", "a")}) == 3

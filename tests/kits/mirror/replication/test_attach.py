@@ -71,7 +71,7 @@ async def test_resync_that_was_planned_for_a_replaced_bitmap_does_not_start(worl
         world.local_leg = replace(world.local_leg, **change)
 
     world.set_raid_disks = replace_bitmap
-    assert await attach(world) == ["connect", "disconnect", *DETACHED]
+    assert await attach(world) == []
     assert not world.may_take_over
 
 

@@ -44,13 +44,13 @@ async def test_resync_includes_unsent_chunks_after_relay_dies(world: World) -> N
 async def test_interrupted_attachment_costs_full_resync_only_if_relay_had_lost_writes(
     world: World, monkeypatch: pytest.MonkeyPatch, unsent: dict[str, Chunks | None], then: str
 ) -> None:
-    async def time_out(_legs: int) -> None:
+    async def time_out(*_: object) -> None:
         raise asyncio.CancelledError
 
     world.image, world.leg, world.index, world.unsent.nodes = DiskLeg().image(), None, None, dict(unsent)
     async with reporting_to_voters(world.in_sync_set):
         with monkeypatch.context() as patch:
-            patch.setattr(world, "set_raid_disks", time_out)
+            patch.setattr(world, "re_add", time_out)
             with pytest.raises(asyncio.CancelledError):
                 await world.run_steps(10)
         world.index = None
