@@ -26,10 +26,13 @@ from agent.core.model import Resource
 from agent.doctor.checks import uses_aws
 from agent.doctor.leftovers import has_moved_data
 from agent.pools.health import PolicyMode
+from agent.system import user_paths
 from agent.system.environment_file import environment_path, read_variables
 from recovery_kits.contract import Finding
 
 Release = tuple[int, ...]
+
+READD_RULE = Path("/usr/lib/udev/rules.d/66-md-auto-readd.rules")  # It is part of Red Hat's mdadm package.
 
 
 @dataclass(frozen=True)
@@ -294,6 +297,30 @@ def _repaired_replicas(config: Config) -> Iterator[Finding]:
     )
 
 
+def _readded_replicas(config: Config) -> Iterator[Finding]:
+    return _finding(
+        _resources(config, lambda resource: resource.kit == "mirror" and READD_RULE.exists()),
+        "udev may have added a replica of {} that an earlier release then took for in sync",
+        "run `kage mirror verify TAG`",
+    )
+
+
+def _linked_exports(config: Config) -> Iterator[Finding]:
+    def is_linked(parameters: Any) -> bool:
+        try:
+            for path in (parameters.state, *(export.path for export in parameters.each_export())):
+                user_paths.resolve(Path(path))
+        except PermissionError:
+            return True
+        return False
+
+    return _finding(
+        _of_kit(config, "nfs", is_linked),
+        "{} will no longer start, because a symbolic link that is not root's leads to one of its directories",
+        "name the real directory, or run `chown -h root LINK`",
+    )
+
+
 _V4, _V5 = (0, 4, 0), (0, 5, 0)
 _V6 = (0, 6, 0)
 _V7 = (0, 7, 0)
@@ -362,4 +389,6 @@ REQUIRED_ACTIONS = (
         "A database whose socket, PID file or statistics are in a directory that its user cannot create",
         find_uncreated_directories,
     ),
+    RequiredAction(_V8, "An NFS export behind a symbolic link that is not root's", _linked_exports),
+    RequiredAction(_V8, "A mirror on RHEL or a derivative", _readded_replicas, is_due_afterwards=True),
 )

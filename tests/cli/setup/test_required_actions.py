@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from pathlib import Path
 
@@ -12,6 +13,8 @@ from agent.api.views.upgrade_plan import parse_release
 from agent.cli.common.upgrade_warnings import REQUIRED_ACTIONS, Undetectable
 from tests.api.example_reports import status
 from tests.machines.settings import overlay
+from tests.support.capabilities import ROOT as ROOT_USER
+from tests.support.capabilities import needs
 
 pytestmark = pytest.mark.slow
 
@@ -168,3 +171,21 @@ def test_action_that_is_due_afterwards_remains_once_the_last_node_is_upgraded(pl
     printed = plan(SCRIPT, installed=("0.5.0", "0.5.0"), target="0.5.0")
     assert "After every node has 0.5.0 (advice): `kage protect`" in printed
     assert "Before you install" not in printed
+
+
+def test_plan_asks_to_verify_mirrors_only_where_udev_may_have_added_a_replica(plan, monkeypatch, tmp_path):
+    rule = tmp_path / "66-md-auto-readd.rules"
+    monkeypatch.setattr("agent.cli.common.upgrade_warnings.READD_RULE", rule)
+    assert "udev" not in plan(MIRROR, ("0.7.0", "0.7.0"), "0.8.0")
+    rule.touch()
+    assert re.search("udev .*shop.*kage mirror verify", plan(MIRROR, ("0.7.0", "0.7.0"), "0.8.0"))
+
+
+@needs(ROOT_USER)
+def test_plan_names_export_behind_link_of_user(plan, tmp_path):
+    link = tmp_path / "link"
+    link.symlink_to(tmp_path)
+    server = {"kit": "nfs", "state": f"{tmp_path}/state", "exports": [f"{link}/files 10.0.0.0/16(rw)"]}
+    assert "symbolic link" not in plan(server, ("0.7.0", "0.7.0"), "0.8.0")
+    os.lchown(link, 65_534, 65_534)
+    assert "shop will no longer start" in plan(server, ("0.7.0", "0.7.0"), "0.8.0")
