@@ -6,6 +6,7 @@ Invariants:
   help: crash recovery, overload, a full disk, authentication, or a query that does not suit the schema. Any
   other error, and a missing main process, is FAILED at once. With `unit`, `GuardedUnit` adds an exception.
 - What a check has learned about a server is cached only for the lifetime of the server's main process.
+- The server's user controls its settings, data and logs, so the kit opens them as that user (`user_paths`).
 - A remove always begins with a clean shutdown, and reports a forced stop to operators if it has to escalate.
 """
 
@@ -16,7 +17,7 @@ import pwd
 import signal
 import time
 from abc import abstractmethod
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -26,6 +27,8 @@ from msgspec import Meta
 
 from agent.core.enums import Action
 from agent.core.model import Thing
+from agent.core.output import join_output
+from agent.system import tmpfiles, user_paths
 from agent.system.text import shell_word
 from recovery_kits.contract import (
     Check,
@@ -39,11 +42,19 @@ from recovery_kits.contract import (
     WorksInPart,
 )
 from recovery_kits.databases.listeners import Address, tcp_listeners
-from recovery_kits.databases.server import DatabaseServer, waits_for_disk, work_done
+from recovery_kits.databases.server import (
+    DatabaseServer,
+    is_stock_directory,
+    make_directory,
+    waits_for_disk,
+    work_done,
+)
 from recovery_kits.databases.unit import ServerUnit
 from recovery_kits.linux.processes import Process
 from recovery_kits.linux.shutdown import ShutdownResult, follow_shutdown
 from recovery_kits.linux.users import as_user
+from recovery_kits.sdk.results import split_error
+from recovery_kits.sdk.takeover import NeededDirectory
 from recovery_kits.sdk.traces import LeavesTraces, Traces
 from recovery_kits.sdk.units import RunsUnit
 from recovery_kits.sdk.workload import ShowsWorkload, Workload
@@ -51,6 +62,7 @@ from recovery_kits.systemd.unit import QUERY_ERRORS
 from recovery_kits.systemd.validation import unit_requirements
 
 START_GRACE_S = 1.0  # How long a starting server may have no process before it counts as exited.
+REJECTED = "the database server accepts connections but rejected the health check"
 RETRY_INTERVAL_S = 0.5  # The delay between attempts of the check query.
 PROGRESS_INTERVAL_S = 1.0  # The interval between measurements of a server's progress.
 QUERY_PAUSE_FACTOR, MAX_QUERY_PAUSE_S = 5, 5.0  # The pause after a query of systemd, relative and at most.
@@ -165,6 +177,7 @@ class DatabaseKit(
     title: ClassVar[str] = ""  # The title prefix of child processes, or "" for a single-process server.
     shutdown_signal: ClassVar[signal.Signals]  # Requests a clean shutdown that disconnects the clients.
     logs: ClassVar[Path]  # The distribution's log directory. If it is missing, the log is in `data`.
+    stock_directories: ClassVar[tuple[Path, ...]]  # The distributions' own directories in /run.
 
     def __init__(self, parameters: DatabaseParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
@@ -186,6 +199,13 @@ class DatabaseKit(
     @abstractmethod
     async def _start(self, installed: Installed) -> None:
         """Start the database server in the background. Raise CommandFailed or OSError on failure."""
+
+    @abstractmethod
+    async def _list_directories(self, installed: Installed) -> Mapping[Path, str]:
+        """Return the directories for the server's sockets and similar files, each with its setting.
+
+        May raise CommandFailed or OSError.
+        """
 
     async def _prepare_start(self, installed: Installed) -> None:
         """Verify the data and delete stale files, whether the kit or a unit then starts the server."""
@@ -246,18 +266,19 @@ class DatabaseKit(
             installed = await asyncio.to_thread(self._find_installation)
             check = await self._wait_until_ready(installed) if await self.server.is_running() else None
             if check is not None and check.health is Health.FAILED:
-                self.tools.log(f"restarting {self.program}: {check.why}")
+                self.tools.log(f"restarting {self.program}: {join_output(check.why, check.output)}")
                 await self._stop()
             if check is None or check.health is Health.FAILED:
                 check = await self._launch(installed)
         except MissingPrerequisiteError as missing:
             raise self.error("restore", f"{missing.problem} (fix: {missing.remedy})") from missing
         except QUERY_ERRORS as error:
-            raise self.error("restore", str(error)) from error
+            reason, output = split_error(error)
+            raise self.error("restore", reason, output=output) from error
         if check.health is Health.FAILED:
-            raise self.error("restore", check.why)
+            raise self.error("restore", check.why, output=check.output)
         if check.health is Health.UNKNOWN:
-            raise WorksInPart(self.tools.tag, "restore", check.why)
+            raise WorksInPart(self.tools.tag, "restore", check.why, output=check.output)
 
     async def remove(self) -> None:
         """Shut the database server down cleanly, and stop it by force if the shutdown stalls or times out."""
@@ -306,17 +327,21 @@ class DatabaseKit(
 
     async def _check_server(self) -> Check:
         with suppress(*QUERY_ERRORS):  # The next check asks systemd again.
-            if self._unit and (reason := await self._unit.find_late_failure()):
-                return Check.failed(reason)
+            if self._unit and (failure := await self._unit.find_late_failure()):
+                return failure
         while await self.server.is_running():
             try:
                 check = await self._probe(await asyncio.to_thread(self._find_installation))
             except (MissingPrerequisiteError, CommandFailed, OSError) as error:
-                return Check.unknown(f"{self.program} is running, but the check query cannot be run: {error}")
+                reason, output = split_error(error)
+                reason = f"{self.program} is running, but the check query cannot be run: {reason}"
+                return Check.unknown(reason, output=output)
             if check is not None:
                 return check
-            if progress := await self._recovery_progress() or await self.interruption(time.monotonic()):
-                return Check.unknown(f"{self.program} is not ready yet: {progress}")
+            if progress := await self._recovery_progress():
+                return Check.unknown(f"{self.program} is not ready yet", output=progress)
+            if interruption := await self.interruption(time.monotonic()):
+                return Check.unknown(f"{self.program} is not ready yet: {interruption}")
             await asyncio.sleep(RETRY_INTERVAL_S)
         return Check.failed(f"{self.program} is not running")
 
@@ -328,7 +353,7 @@ class DatabaseKit(
         """Return the server's unit, or else the logs of the kit's own start."""
         if self._unit is not None:
             return Traces(units=(self._unit.name,))
-        return Traces(files=tuple(self.server.log_offsets) or (self.server.log,))
+        return Traces(files=tuple(self.server.log_offsets) or (self.server.log,), user=self.server.started_as)
 
     async def find_workload(self, action: Action) -> Workload:
         """Return the processes of a shutdown. The kit reports the progress of a start itself."""
@@ -348,6 +373,43 @@ class DatabaseKit(
             raise self.error("relies-on", str(error)) from error
         needed += await unit_requirements(self.tools.run, self._unit.name) if self._unit else []
         return [item for item in needed if not Path(item.name).is_relative_to(self.parameters.data)]
+
+    async def needed_directories(self) -> list[NeededDirectory] | None:
+        """Return the directories that a start needs, and that neither root nor `unit` creates.
+
+        Return None if this node does not have the data. May raise CommandFailed or OSError.
+        """
+        if self._is_unmounted():
+            return None
+        try:
+            installed = await asyncio.to_thread(self._find_installation)
+        except MissingPrerequisiteError:
+            return None
+        directories = await self._list_directories(installed)
+        others = await asyncio.to_thread(
+            lambda: [
+                path
+                for path in directories
+                if not is_stock_directory(path, installed.user, self.stock_directories)
+            ]
+        )
+        if others and self._unit:
+            others = await self._unit.drop_created(others)
+        return [
+            NeededDirectory(path=str(path), why=directories[path], user=installed.user) for path in others
+        ]
+
+    async def _make_directories(self, installed: Installed, directories: Mapping[Path, str]) -> None:
+        """Create the directories that `_list_directories` has returned, as far as the server's user may."""
+        for path, setting in directories.items():
+            try:
+                await asyncio.to_thread(make_directory, path, installed.user, self.stock_directories)
+            except PermissionError as error:
+                problem = f"{installed.user} cannot create {path}, which is needed for {setting}"
+                remedy = await asyncio.to_thread(tmpfiles.describe_remedy, path, installed.user)
+                if self._unit is None:
+                    raise MissingPrerequisiteError(problem, remedy) from error
+                self.tools.log(f"{problem}. Unless {self._unit.name} creates it: {remedy}")
 
     def _enabled_units(self) -> list[Finding]:
         """Return a note for each enabled systemd unit that starts this kind of database server at boot.
@@ -377,11 +439,9 @@ class DatabaseKit(
         except MissingPrerequisiteError as missing:
             return [Finding(missing.problem, missing.remedy)]
         except (CommandFailed, OSError) as error:
-            return [
-                Finding(
-                    f"cannot load the {self.program} configuration: {error}", "correct the configuration file"
-                )
-            ]
+            reason, output = split_error(error)
+            problem = f"cannot load the {self.program} configuration: {reason}"
+            return [Finding(problem, "correct the configuration file", output=output)]
 
     async def _probe(self, installed: Installed) -> Check | None:
         """Run the check query, and verify once for each run of the server that it listens as configured.
@@ -515,7 +575,7 @@ class DatabaseKit(
         self._unit.note_start()
         return await self._wait_until_ready(installed)
 
-    async def _exit_reason(self) -> str:
+    async def _explain_exit(self) -> Check:
         if self._unit is None:
             return await self.server.explain_exit()
         return await self._unit.explain_exit(f"{self.program} is not running on {self.parameters.data}")
@@ -532,7 +592,7 @@ class DatabaseKit(
                 if (check := await self._probe(installed)) is not None:
                     return check
             elif time.monotonic() - last_seen_s > START_GRACE_S:
-                return Check.failed(await self._exit_reason())
+                return await self._explain_exit()
             if progress := await self._recovery_progress():
                 self.tools.progress(progress)
             await self.server.pause()
@@ -544,14 +604,9 @@ def server_user(data: Path, user: str | None) -> pwd.struct_passwd:
     Raise `MissingPrerequisiteError` if the user does not exist, and OSError if the directory cannot be read.
     """
     try:
-        return pwd.getpwnam(user) if user else pwd.getpwuid(data.stat().st_uid)
+        return pwd.getpwnam(user) if user else pwd.getpwuid(user_paths.find_owner(data))
     except KeyError as error:
         description = user or f"with the UID that owns {data}"
         raise MissingPrerequisiteError(
             f"this node has no user {description}", "create the user with the same UID as on the other nodes"
         ) from error
-
-
-def describe_rejection(query_error: str) -> str:
-    """Return the reason for an UNKNOWN check that the server has rejected with `query_error`."""
-    return f"the database server accepts connections but rejected the health check: {query_error}"

@@ -6,11 +6,13 @@ import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 
+from agent.system import user_paths
 from agent.system.text import shell_word
 from recovery_kits.contract import CommandFailed, Finding, Run
 from recovery_kits.linux.users import as_user
 from recovery_kits.postgresql.installation import PostgresqlInstallation, debian_config
 from recovery_kits.sdk.output import read_output
+from recovery_kits.sdk.results import split_error
 
 _CORRUPTION = "corrupt the data"
 DURABILITY_SETTINGS = {  # The settings that must be on, each with what a power failure can do if it is off.
@@ -38,10 +40,9 @@ async def findings(
             for name in (*DURABILITY_SETTINGS, "archive_command")
         }
     except (CommandFailed, OSError) as error:
-        return [
-            *results,
-            Finding(f"PostgreSQL cannot load {installed.config}: {error}", "correct the configuration file"),
-        ]
+        reason, output = split_error(error)
+        problem = f"PostgreSQL cannot load {installed.config}: {reason}"
+        return [*results, Finding(problem, "correct the configuration file", output=output)]
     for name, consequence in DURABILITY_SETTINGS.items():
         if settings[name] == "off":
             problem = f"{name} is off, so a power failure may {consequence}"
@@ -72,7 +73,7 @@ def _autostart_findings(data: Path, version: str) -> Iterator[Finding]:
     config = debian_config(data, version)
     if config is None or not (start := config.with_name("start.conf")).exists():
         return
-    lines = [line.partition("#")[0].strip() for line in start.read_text(errors="replace").splitlines()]
+    lines = [line.partition("#")[0].strip() for line in user_paths.read_text(start).splitlines()]
     if "auto" in lines:
         problem = f"Debian starts the PostgreSQL cluster {version} {start.parent.name} automatically at boot"
         yield Finding(problem, f"change auto to manual in {start}", code="starts-at-boot")

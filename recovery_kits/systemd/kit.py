@@ -96,6 +96,7 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload, LeavesTraces):
     summary = "a systemd unit"
     Parameters = SystemdParameters
     by_limits = True
+    obeys_stop_timeout = True
 
     def __init__(self, parameters: SystemdParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
@@ -133,10 +134,12 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload, LeavesTraces):
         if before[0].load != "loaded" and not running:
             return
         for unit in await self._stop("remove", running):
-            if unit.result == "timeout":
+            if unit.was_killed:
                 self.tools.report_kill(
                     f"{unit.name} did not stop within its TimeoutStopSec, so systemd terminated it"
                 )
+        if self.tools.planned_stops.may_continue(self.tools.tag):
+            deadline = shutdown_deadline(self.tools)
         # With KillMode=process, as for an init script, systemd does not wait for the daemon to exit.
         await wait_for_leftovers(
             lambda: [pid for unit in running for pid in unit.pids()], deadline, self.tools
@@ -211,7 +214,6 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload, LeavesTraces):
             pids=[pid for unit in units for pid in unit.pids()],
             command_pids=[unit.control_pid for unit in units if unit.control_pid],
             has_requested_time=any(unit.has_extended_start for unit in units),
-            lacks_stop_timeout=all(unit.lacks_stop_timeout for unit in units if unit.pids()),
             stop_deadline_s=min((unit.stop_deadline_s for unit in units), default=math.inf),
         )
 
@@ -286,10 +288,14 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload, LeavesTraces):
             raise WorksInPart(self.tools.tag, action, verdict.why)
         if verdict.health is not Health.FAILED:
             return verdict
+        # A shutdown stops an unguarded unit before the handover does. A failure would limit that stop.
+        is_stopping = not after and any(service.active == "deactivating" for service in self._observed)
+        if is_stopping and (await query_unit(self.tools.run, SHUTDOWN_UNIT)).has_job:
+            return Check.unknown(f"{unit.name} is stopping, because the host is shutting down")
         reason = f"systemctl {after} succeeded, but {verdict.why}" if after else verdict.why
         if unit.active != "inactive":
             source = members[0] if members and not unit.stopped else unit
-            reason = await explain_failure(self.tools.run, source, reason, is_start=bool(after))
+            return await explain_failure(self.tools.run, source, reason, is_start=bool(after))
         return Check.failed(reason)
 
     def _evaluate(self, unit: UnitStatus) -> Check | Degraded:
@@ -344,21 +350,21 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload, LeavesTraces):
             unit = self._observed[0] = await self._status_or_raise(action)
             if unit.load == "masked":  # Nothing has run, so the journal has no more to say.
                 raise self.error(action, f"{unit.name} is masked") from error
-            reason = await explain_failure(
+            failure = await explain_failure(
                 self.tools.run, unit, error.reason.removesuffix("."), is_start=True
             )
-            raise self.error(action, reason) from error
+            raise self.error(action, failure.why, output=failure.output) from error
         if self._guarded:
             self._guarded.note_start()
         if (check := await self._check_or_raise(action, verb)).health is Health.FAILED:
-            raise self.error(action, check.why)
+            raise self.error(action, check.why, output=check.output)
 
     async def _stop(self, action: str, running: list[UnitStatus]) -> list[UnitStatus]:
         """Stop the unit, verify that the `running` units have stopped, and return their new states."""
         # Name the wrapped services too, because systemctl waits only for the units that it is given.
         names = dict.fromkeys([self.parameters.unit, *(unit.name for unit in running)])
-        # During a host shutdown, a guarded unit's stop job is ordered after the handover that runs this stop.
-        is_shutdown = self._guarded and (await self._status_or_raise(action, SHUTDOWN_UNIT)).has_job
+        # During a host shutdown, the unit's stop job may be ordered after the handover that runs this stop.
+        is_shutdown = (await self._status_or_raise(action, SHUTDOWN_UNIT)).has_job
         options = ["--job-mode=ignore-dependencies"] if is_shutdown else []
         await self._systemctl(action, names, "stop", *options)
         after = [await self._status_or_raise(action, unit.name) for unit in running]

@@ -21,10 +21,18 @@ WITHOUT_SUCCESSOR = {
     "recovery_kits.ebs.advice",
     "recovery_kits.eni.advice",
 }
-# Internal names of any release that no longer exist.
+# Internal modules and functions of any release that no longer exist under that name.
 DELETED = {
     "agent.core.policy.preconditions.awaits_fencing",
     "agent.core.gates.lacks_evidence",
+    *(f"recovery_kits.linux.{name}" for name in ("call_counter", "output_watch", "passive_calls")),
+    "agent.console.guest_view",
+    "agent.executor.overtime.ignores_timers",
+    "recovery_kits.databases.kit.describe_rejection",
+    "recovery_kits.systemd.unit.describe_output",
+    "agent.system.procfs.read_system_call",
+    "agent.system.syscalls.mount_detached",
+    "agent.system.syscalls.perf_event_open",
 }
 # Internal classes and functions that have no successor with the same meaning and signature, by release.
 REMOVED_INTERNALS = {
@@ -61,14 +69,14 @@ def test_every_released_module_imports(commit: str) -> None:
             import_module(name)
         except ModuleNotFoundError:
             missing.add(name)
-    assert missing <= WITHOUT_SUCCESSOR
+    assert missing <= WITHOUT_SUCCESSOR | DELETED
 
 
 @pytest.mark.parametrize("commit", LATER_RELEASES)
 def test_released_names_resolve_unless_listed_as_removed(commit: str) -> None:
     missing: dict[str, set[str]] = {}
     for path, defined in recorded(commit, "modules.json").items():
-        if path.endswith("__main__"):
+        if path.endswith("__main__") or path in DELETED:
             continue
         module = import_module(path)
         for name in (*defined["classes"], *defined["functions"]):

@@ -27,6 +27,7 @@ from agent.executor.check_runner import own_finding
 from agent.executor.data_placement import links_of, resolve
 from agent.runtime.comparison.scope import Scope, always_differs, is_distributed, is_host_wide
 from agent.runtime.comparison.usage import CONTENT, is_required
+from agent.system import user_paths
 from agent.system.readiness_checks import CheckId
 from agent.system.text import shell_word
 from recovery_kits.contract import Finding
@@ -153,10 +154,18 @@ def find_included_files(settings: Iterable[Path]) -> set[Path]:
         remaining -= len(text)
         for name in _INCLUDE.findall(text):
             path = Path(os.path.normpath(file.parent / name))
-            if path not in included and os.path.isfile(path):  # noqa: PTH113 (it never raises)
+            if path not in included and _may_include(file, path):
                 included.add(path)
                 pending.append(path)
     return included
+
+
+def _may_include(settings: Path, path: Path) -> bool:
+    """Return whether `path` is a file that the owner of `settings`, who has chosen it, can read."""
+    with suppress(OSError, ValueError), user_paths.acting_as(settings.stat().st_uid):
+        user_paths.open_file(path).close()
+        return True
+    return False
 
 
 def _reading_order(file: Path) -> tuple[bool, bool, str]:
@@ -168,7 +177,7 @@ def read_settings(file: Path) -> str:
     """Return the text of a small regular file without its comments, or ""."""
     with suppress(OSError):  # The comparison of the file itself reports this.
         if file.is_file() and file.stat().st_size <= MAX_SETTINGS_BYTES:
-            content = file.read_bytes()
+            content = user_paths.read_bytes(file, MAX_SETTINGS_BYTES)
             return "" if b"\0" in content else _COMMENT.sub("", content.decode(errors="replace"))
     return ""
 
