@@ -96,6 +96,7 @@ ALLOWED = {
         "agent.api.reports",
         "agent.api.transport",
         "agent.decoding",
+        "agent.system.guest_view",
         "agent.system.pem",
         "agent.system.procfs",
         "agent.system.programs",

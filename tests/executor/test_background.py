@@ -158,7 +158,7 @@ async def test_failing_background_task_is_reported_once_and_restarted(
             each.notice for each in agent.notices.newest(100) if each.notice.kind.value == "duty-broke"
         ]
     assert [each.phrase for each in notices] == [
-        message("kit-task-failed", tag="db", task="attend", why="RuntimeError: the disk is on fire")
+        message("kit-task-failed", tag="db", task="attend", why="RuntimeError", output="the disk is on fire")
     ]
 
 

@@ -17,6 +17,7 @@ import pytest
 
 from agent.cli import exits
 from agent.config.tables import ResourceTable
+from agent.core.output import find_output
 from agent.executor import work_meter
 from agent.executor.other_clients import OtherClients
 from agent.executor.probe import Probe, Symptom
@@ -358,8 +359,10 @@ def test_alarm_quotes_killed_application_and_timeline_shows_kill(application, lo
     async def scenario(cluster):
         await cluster.start(cluster_toml(stop="1h"))
         await cluster["a"].kage("switchover")
-        alarm = cluster["a"].notices("stop-forced")[-1].notice.text
-        assert (logged in alarm, IDLE in alarm) == (True, is_idle)
+        alarm = cluster["a"].notices("stop-forced")[-1].notice
+        assert (logged in alarm.text, IDLE in alarm.text) == (False, is_idle)
+        assert logged in find_output(alarm.phrase)
+        assert f"“{logged}”" in await run_kage(cluster["b"], "events")
         assert f"planned work had to kill app-db, {LOSS}" in await run_kage(cluster["b"], "timeline")
         assert (await run_kage(cluster["a"], "events")).count("timed out") == (
             "stop_timeout_s" not in behaviour

@@ -15,10 +15,12 @@ import pytest
 from agent.config.errors import BadParameter
 from agent.config.schema.fencing import ClusterLabsTarget
 from agent.core.ids import NodeId
+from agent.core.output import join_output
 from agent.fencing import cluster_labs
 from agent.fencing.cluster_labs import ClusterLabsFence
 from agent.fencing.contract import FenceFailedError, FenceUnconfirmedError
 from tests.support.capabilities import needs, program
+from tests.support.output import raises_with_output
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -97,7 +99,10 @@ def limit_ms(monkeypatch: pytest.MonkeyPatch) -> int:
 
 
 def problems(runner: asyncio.Runner, target: ClusterLabsTarget) -> list[str]:
-    return [each.problem for each in runner.run(ClusterLabsFence(ME, {OTHER: target}).findings())]
+    return [
+        join_output(each.problem, each.output)
+        for each in runner.run(ClusterLabsFence(ME, {OTHER: target}).findings())
+    ]
 
 
 # Tests with real agents. fence_dummy stores its power state in a file.
@@ -111,15 +116,9 @@ def dummy_settings(status_file: Path, **changes: Any) -> dict[str, Any]:
 def test_real_agent_powers_off_and_status_confirms_fencing(fence: Callable[..., str], tmp_path: Path) -> None:
     switch = tmp_path / "switch"
     switch.write_text("on")
-    assert (
-        fence(**dummy_settings(switch))
-        == "fence_dummy reported Status: OFF (action off: Success: Powered OFF)"
-    )
+    assert fence(**dummy_settings(switch)) == "fence_dummy reported that the power is off"
     assert switch.read_text() == "off"
-    assert (
-        fence(**dummy_settings(switch))
-        == "fence_dummy reported Status: OFF (action off: Success: Already OFF)"
-    )
+    assert fence(**dummy_settings(switch)) == "fence_dummy reported that the power is off"
 
 
 @real_agent
@@ -127,7 +126,7 @@ def test_reboot_action_powers_on_after_confirmed_power_off(fence: Callable[..., 
     switch = tmp_path / "switch"
     switch.write_text("on")
     assert fence(**dummy_settings(switch, action="reboot")).endswith(
-        "Status: OFF (action off: Success: Powered OFF), and the node was powered on again"
+        "reported that the power is off, and the node was powered on again"
     )
     assert switch.read_text() == "on"
 
@@ -138,8 +137,8 @@ def test_indeterminate_status_of_real_agent_leaves_fencing_unconfirmed(
 ) -> None:
     switch = tmp_path / "switch"
     switch.write_text("perhaps")
-    with pytest.raises(
-        FenceUnconfirmedError, match=r'Unable to obtain correct plug status.*use kind = "ec2" instead'
+    with raises_with_output(
+        FenceUnconfirmedError, "Unable to obtain correct plug status", match='use kind = "ec2" instead'
     ):
         fence(
             **dummy_settings(switch, limit_ms=6_000)
@@ -159,7 +158,7 @@ def test_findings_name_unknown_option_of_real_agent(runner: asyncio.Runner, tmp_
 
 @real_agent
 def test_missing_option_of_real_agent_is_permanent_failure(fence: Callable[..., str]) -> None:
-    with pytest.raises(FenceFailedError, match=r"You have to enter .*fence_ipmilan -o metadata"):
+    with raises_with_output(FenceFailedError, "You have to enter", match="fence_ipmilan -o metadata"):
         fence(agent="fence_ipmilan", options=("username=kage",))
 
 
@@ -212,7 +211,7 @@ def test_status_confirms_fencing_although_off_reported_failure(
     fence: Callable[..., str], agent: ScriptedFenceAgent
 ) -> None:
     agent.write_script(off="echo lost; exit 1")
-    assert fence() == f"{agent.path} reported Status: OFF (action off: lost)"
+    assert fence() == f"{agent.path} reported that the power is off"
 
 
 def test_indeterminate_status_is_polled_until_off(
@@ -225,7 +224,7 @@ def test_indeterminate_status_is_polled_until_off(
         f'[ "$(grep -c status {agent.log})" -gt 2 ] && echo "Status: OFF" && exit 2; {INDETERMINATE_STATUS}'
     )
     agent.write_script(off=INDETERMINATE_STATUS, status=soon)
-    assert "Status: OFF" in fence()
+    assert "the power is off" in fence()
     assert agent.actions == ["off", "status", "status", "status"]
 
 
@@ -241,14 +240,14 @@ def test_hanging_off_leaves_time_for_status(
     fence: Callable[..., str], agent: ScriptedFenceAgent, limit_ms: int
 ) -> None:
     agent.write_script(off="sleep 600")
-    assert "Status: OFF" in fence(limit_ms=limit_ms)
+    assert "the power is off" in fence(limit_ms=limit_ms)
 
 
 def test_exit_code_of_off_decides_when_has_status_is_false(
     fence: Callable[..., str], agent: ScriptedFenceAgent
 ) -> None:
     agent.write_script(off="echo captured", status="exit 1")
-    assert fence(has_status=False) == f"{agent.path} reported a successful power-off: captured"
+    assert fence(has_status=False) == f"{agent.path} reported a successful power-off"
     agent.write_script(off="exit 1")
     with pytest.raises(FenceUnconfirmedError, match="off exited with code 1"):
         fence(has_status=False)
@@ -328,9 +327,9 @@ def test_secret_is_passed_only_on_stdin_and_masked_in_output(
     caplog.set_level(0)
     agent.write_script(off=f'[ "$password" = "{SECRET}" ] && echo "logged in with $password"')
     evidence = fence(secrets=(f"password={secret_file}",), options=("ip=192.0.2.1",))
-    assert "logged in with ***" in evidence
+    assert "logged in" not in evidence
     agent.write_script(off='echo "wrong: $password"; exit 1', status="exit 1")
-    with pytest.raises(FenceUnconfirmedError, match=r"wrong: \*\*\*") as caught:
+    with raises_with_output(FenceUnconfirmedError, r"wrong: \*\*\*") as caught:
         fence(secrets=(f"password={secret_file}",))
     for text in (evidence, str(caught.value), repr(caught.value), agent.exposed_text, caplog.text):
         assert SECRET not in text
@@ -342,8 +341,8 @@ def test_secret_file_accepts_windows_encodings_and_line_endings(
 ) -> None:
     secret_file.chmod(0o600)
     secret_file.write_bytes(f"{SECRET}\r\n".encode(encoding))
-    agent.write_script(off=f'[ "$password" = "{SECRET}" ] && echo "logged in with $password"')
-    assert "logged in with ***" in fence(secrets=(f"password={secret_file}",))
+    agent.write_script(off=f'[ "$password" = "{SECRET}" ] && echo "logged in"')
+    assert "successful power-off" in fence(secrets=(f"password={secret_file}",), has_status=False)
 
 
 @pytest.mark.parametrize(("content", "says"), [(None, "No such file"), ("", "is empty"), ("\nx", "is empty")])

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from agent.core.enums import PeerStanding
+from agent.core.output import find_output
 from agent.core.phrases import message
 from tests.support.in_process_agent import ME, PEER, notices_of_kind
 from tests.support.in_process_pair import DEAD_AFTER, WEB, InProcessNode, running_node, running_pair, text
@@ -104,7 +105,7 @@ async def test_failed_catch_up_is_reported_once(tmp_path: Path, text: str) -> No
                 )  # Skip the retry delay.
             (refused,) = notices_of_kind(b.agent, "config-refused")
             assert fields(refused, "config-not-taken")["number"] == 2
-            assert "/no/such" in refused.notice.text
+            assert "/no/such" in find_output(refused.notice.phrase)
             assert b.file.read_text() == text
 
 

@@ -12,6 +12,7 @@ from agent.core.enums import Outcome, Switchback
 from agent.core.events import ActionFinished, Stopping, Tick
 from agent.core.ids import Instant
 from agent.core.node import Node
+from agent.core.output import join_output
 from agent.core.phrases import message
 from agent.core.state import Goal
 from agent.daemon import build_reloader
@@ -55,7 +56,7 @@ async def rejection_on_save(reloader: Reloader) -> str:
     """Simulate saving the file, and return the reason for its rejection. Fail if it is accepted."""
     await reloader.handle_file_change()
     assert reloader.rejection is not None
-    return reloader.rejection.reason
+    return join_output(reloader.rejection.reason, reloader.rejection.output)
 
 
 @on_loop

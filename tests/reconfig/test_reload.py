@@ -16,6 +16,7 @@ from agent.config.model import Config
 from agent.core.effects import Kind
 from agent.core.events import Stopping
 from agent.core.messages import BringInService, TakeOutOfService
+from agent.core.output import join_output
 from agent.core.phrases import message
 from agent.daemon import build_reloader
 from agent.reconfig import reload as module
@@ -88,7 +89,8 @@ async def test_invalid_file_is_rejected_with_all_errors_and_changes_nothing(tmp_
 
 def is_rejected(reloader: Reloader, reason: str = "") -> bool:
     """Return whether the reloader reports the file as rejected, with `reason` in its explanation."""
-    return reloader.rejection is not None and reason in reloader.rejection.reason
+    found = reloader.rejection
+    return found is not None and reason in join_output(found.reason, found.output)
 
 
 @on_loop

@@ -158,7 +158,7 @@ def test_brief_stall_does_not_fail_update_program_of_pool() -> None:
         hooks = HookRunner(cluster["a"].agent.context, AsyncMock())
         stall(hooks._disk, 12, skip=1)
         await cluster["a"].call(hooks.run(UpdateHook(pool="shop", roll=1, program="/opt/update")))
-        assert hooks.results == {"shop": HookResult(roll=1, trouble="")}
+        assert hooks.results == {"shop": HookResult(roll=1, trouble="", output="")}
 
     simulate(scenario)
 

@@ -56,6 +56,7 @@ ADDED_FIELDS = {
     "pool-order": {"why", "vacate"},
     "pool-report": {"vacates", "maintenance", "conditions", "command_values", "output"},
     "pool-show": {"drain", "in_maintenance", "maintenance", "output"},
+    "resource-activity": {"output"},
     "takeover-needs": {"path", "phrase", "directories"},
 }
 ZLIB_HEADER = b"x"  # No JSON document begins with it.

@@ -29,7 +29,8 @@ def compose_page(
 ) -> Phrase:
     """Return the sentence that `describe` makes of `cause`, with the advice, in at most `MAX_WORDS` words.
 
-    `output` is attached to the cause, and is no part of those words.
+    `output` is attached to the cause, and is no part of those words. Nor is the sentence that says where to
+    read it.
     """
 
     def describe_briefly(max_words: int) -> Phrase:
@@ -37,8 +38,6 @@ def compose_page(
 
     cause_words = _count_words(cause)
     room = MAX_WORDS - (_count_words(describe(cause)) - cause_words)
-    if output:  # The message will say where to read it.
-        room -= _count_words(message("message-read-output", node="node", then=""))
     if advice is not None and (rest := room - _count_words(advice)) >= min(cause_words, _MIN_CAUSE_WORDS):
         return Phrase({**describe_briefly(rest), "advice": advice})
     return describe_briefly(room - len(texts().notice["incident"].left.split()))

@@ -52,7 +52,7 @@ def find_log_start(events_file: Path) -> float | None:
 def withhold_output(name: str, text: str) -> str:
     """Return one file of the bundle without output. The commands have omitted it from their text reports."""
     if name == "log.txt":
-        return "".join(f"{line}\n" for line in _filter_log(text))
+        return "\n".join(_filter_log(text))
     if name.endswith(".jsonl"):
         return "".join(f"{line}\n" for line in _filter_documents(text.split("\n"), filter_journal))
     if name.endswith(".json"):
@@ -61,7 +61,7 @@ def withhold_output(name: str, text: str) -> str:
 
 
 def _filter_log(text: str) -> Iterator[str]:
-    for line in filter(None, text.split("\n")):
+    for line in text.split("\n"):
         start = found.end() if (found := _JOURNAL_PREFIX.match(line)) else 0
         if not line[start : start + 1].isspace():
             head, mark, _ = line.partition(OUTPUT_MARK)

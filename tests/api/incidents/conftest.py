@@ -69,7 +69,11 @@ def released_voter(monkeypatch):
 
         monkeypatch.setattr(reporter, "IncidentTracker", create)
         monkeypatch.setattr(
-            Facade, "status", lambda facade: replace(real_status(facade), protocol_version=protocol_version)
+            Facade,
+            "status",
+            lambda facade, **options: replace(
+                real_status(facade, **options), protocol_version=protocol_version
+            ),
         )
         return said
 

@@ -81,11 +81,15 @@ def pager(monkeypatch: pytest.MonkeyPatch) -> Pager:
     return pager
 
 
-def run(scenario: Callable[[VirtualCluster], Awaitable[object]], text: str = "") -> None:
+def run(
+    scenario: Callable[[VirtualCluster], Awaitable[object]], text: str = "", *, is_trusted: bool = False
+) -> None:
     """Start a cluster with a pager, run `scenario`, and leave time for late messages."""
 
     async def whole(cluster: VirtualCluster) -> None:
-        await cluster.start((text or cluster_toml()) + PAGER)
+        await cluster.start(
+            (text or cluster_toml()) + PAGER + ("include_output = true\n" if is_trusted else "")
+        )
         await asyncio.sleep(5)
         await scenario(cluster)
         await asyncio.sleep(QUIET_S)

@@ -54,7 +54,7 @@ def test_one_page_names_cause_that_failed_recovery_reveals(pager, web, monkeypat
         await await_page(cluster, pager, duration_s + 2.5)
 
     recover_slowly(monkeypatch, web, duration_s, TYPO)
-    run(scenario, CONFIG)
+    run(scenario, CONFIG, is_trusted=True)
     assert pager.states == ONE_PAIR
     assert TYPO in pager.lines[0]
 
@@ -125,6 +125,10 @@ def test_page_names_failure_that_closely_follows_unanswered_probe(pager, web, mo
         results.append(Check.ok())
 
     recover_slowly(monkeypatch, web, 2, TYPO)
-    run(scenario, cluster_toml() + WEB + resource_toml("app", "vip", more='depends_on = ["web"]'))
+    run(
+        scenario,
+        cluster_toml() + WEB + resource_toml("app", "vip", more='depends_on = ["web"]'),
+        is_trusted=True,
+    )
     assert pager.states[:2] == ONE_PAIR
     assert TYPO in pager.lines[0]

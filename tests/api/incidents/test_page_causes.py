@@ -50,7 +50,9 @@ def test_page_has_the_cause_and_the_action_and_its_resolution_still_says_why(pag
     ]
     first, action, *_ = pager.messages[0].body.splitlines()
     assert first == pager.messages[0].text
-    assert action.startswith(f"Delete unneeded files from {DATA} on a")
+    assert action.startswith(
+        f"Read the details with `kage events` on a. Delete unneeded files from {DATA} on a"
+    )
     assert action.endswith("kage recover web")
 
 
@@ -83,7 +85,7 @@ def test_page_says_why_although_the_restart_has_ended_before_the_diagnosis(pager
 
     web.line = TYPO
     delay_diagnosis(monkeypatch, 1.2)
-    run(scenario, cluster_toml() + WEB)
+    run(scenario, cluster_toml() + WEB, is_trusted=True)
     assert pager.states == ["outage/1 open", "outage/1 resolved"]
     assert all(TYPO in line for line in pager.lines)
     assert "kage recover" not in pager.messages[0].left
@@ -97,17 +99,24 @@ def test_late_diagnosis_does_not_hold_the_page_back_and_reaches_the_resolution(p
 
     web.line = TYPO
     delay_diagnosis(monkeypatch, 4)
-    run(scenario, cluster_toml("abc") + WEB)
+    run(scenario, cluster_toml("abc") + WEB, is_trusted=True)
     assert pager.states == ["outage/1 open", "outage/1 resolved"]
     assert [TYPO in line for line in pager.lines] == [False, True]
 
 
 def test_page_with_a_long_quotation_is_cut_at_its_end(pager, web):
-    web.line = "fatal: the role is not allowed" + " to do so" * 18
-    run(fail_over, cluster_toml() + WEB)
+    web.line = "fatal: the role is not allowed" + " to do so" * 28
+    run(fail_over, cluster_toml() + WEB, is_trusted=True)
     assert "fatal: the role is not allowed to do so" in pager.lines[0]
     assert pager.lines[0].endswith("…)")
-    assert max(len(sent.body.split()) for sent in pager.messages) <= 50
+    assert max(len(sent.body.replace(sent.output, "").split()) for sent in pager.messages) <= 50
+
+
+def test_page_omits_the_line_of_the_log_by_default(pager, web):
+    web.line = TYPO
+    run(fail_over, cluster_toml("abc") + WEB)
+    assert pager.lines[0] == "outage/1 open: app is down (virtual (web) failed on a: web is not running)"
+    assert not any("lisen" in sent.json().decode() + sent.subject for sent in pager.messages)
 
 
 @pytest.mark.parametrize(("advice_words", "has_advice"), [(10, True), (30, False)])

@@ -69,7 +69,7 @@ def test_stream_sends_status_and_then_every_change(agent: FakeAgent, socket_path
 def test_stream_does_not_rebuild_unchanged_status(agent: FakeAgent, socket_path: Path) -> None:
     made, make = list[float](), agent.status
 
-    def counted() -> StatusReport:
+    def counted(**_options: bool) -> StatusReport:
         made.append(time.monotonic())
         return make()
 

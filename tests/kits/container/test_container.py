@@ -23,6 +23,7 @@ from recovery_kits.container.main_process import MainProcess
 from recovery_kits.contract import CommandFailed, KitError, Limits, Run, Site
 from recovery_kits.testing import KitContract, tools
 from tests.kits.fakes import ScriptedRunner, command_failure
+from tests.support.output import raises_with_output
 
 SHOP = ContainerParameters(name="shop", image="localhost/shop:7.1", check=("works",), stop_within_ms=300)
 
@@ -195,7 +196,9 @@ def test_processes_reports_main_pid_only_while_running(engine: FakeEngine, kit: 
 
 def test_restore_reports_exit_code_and_log_of_immediate_exit(engine: FakeEngine, kit: Host) -> None:
     engine.ends = 3
-    with pytest.raises(KitError, match="res: restore: the container exited with code 3; no such table"):
+    with raises_with_output(
+        KitError, "no such table", match="res: restore: the container exited with code 3"
+    ):
         asyncio.run(kit(engine).restore())
 
 

@@ -27,6 +27,7 @@ from recovery_kits.testing import tools
 from tests.kits.fakes import ScriptedRunner, command_failure
 from tests.support.capabilities import CGROUPS, MOUNTS, program, require
 from tests.support.commands import is_process_running
+from tests.support.output import raises_with_output
 from tests.support.waiting import wait_until
 
 # Podman rejects a host that mounts both cgroup v1 and v2, so the namespace mounts only v2.
@@ -136,7 +137,7 @@ def test_podman_container_is_restored_recovered_and_removed(podman: Podman) -> N
     for _ in range(2):
         asyncio.run(kit().remove())
         assert pid() == 0
-    with pytest.raises(KitError, match="the container exited with code 3; no such table"):
+    with raises_with_output(KitError, "no such table", match="the container exited with code 3"):
         asyncio.run(kit("echo no such table; exit 3").restore())
     asyncio.run(kit().force_remove())
     assert pid() == 0

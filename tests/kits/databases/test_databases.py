@@ -16,6 +16,7 @@ from recovery_kits.databases.server import DatabaseServer
 from recovery_kits.linux.processes import Process
 from tests.kits.databases.conftest import DatabaseFactory
 from tests.kits.databases.servers import Database
+from tests.support.output import raises_with_output
 from tests.support.waiting import wait_until
 
 
@@ -84,7 +85,7 @@ def test_check_is_unknown_when_running_server_cannot_be_queried(database: Databa
 def test_restore_reports_server_error_for_invalid_configuration(database: Database) -> None:
     setting, said = database.invalid_setting
     database.configure(setting)
-    with pytest.raises(KitError, match=re.escape(said)):
+    with raises_with_output(KitError, re.escape(said)):
         database.restore()
 
 

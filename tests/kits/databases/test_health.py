@@ -12,12 +12,14 @@ from ipaddress import ip_address
 import pytest
 
 from agent.core.enums import Health
+from agent.core.output import join_output
 from recovery_kits.contract import Check, KitError, Site, WorksInPart
 from recovery_kits.databases.listeners import tcp_listeners
 from recovery_kits.postgresql.addresses import AddressChecker
 from tests.kits.databases.conftest import DatabaseFactory
 from tests.kits.databases.servers import Database, Mariadb, Mysql, Postgresql
 from tests.support.commands import is_process_running
+from tests.support.output import raises_with_output
 from tests.support.waiting import wait_until
 
 ABSENT_ADDRESS = "192.0.2.50"  # A documentation address. The tests only try to bind it.
@@ -65,12 +67,13 @@ def test_query_error_is_failed_unless_move_would_not_cure_it(database: Database)
         ("SELECT (SELECT 1 UNION SELECT 2)", Health.FAILED, "row"),
     ):
         check = database.check(query=query)
-        assert (check.health, text in check.why, "\n" in check.why) == (health, True, False), check
+        shown = join_output(check.why, check.output)
+        assert (check.health, text in shown, "\n" in shown) == (health, True, False), check
 
 
 def test_restore_fails_if_port_is_taken(database: Database) -> None:
     port = database.listen("localhost,127.0.0.2" if isinstance(database, Postgresql) else "127.0.0.2")
-    with socket.create_server(("127.0.0.2", port)), pytest.raises(KitError, match="in use") as raised:
+    with socket.create_server(("127.0.0.2", port)), raises_with_output(KitError, "in use") as raised:
         database.restore()
     assert not isinstance(raised.value, WorksInPart)
 
@@ -85,7 +88,7 @@ def test_broken_client_is_unknown_with_its_last_lines(database: Database) -> Non
     kit = database.kit(programs=programs)
     if not isinstance(database, Postgresql):
         (programs / "mysqld").write_text(f"#!/bin/sh\necho socket {database.folder}/run/db.sock\n")
-    with pytest.raises(WorksInPart, match=r": 97; 98; 99; 100; unknown option$"):
+    with raises_with_output(WorksInPart, r"^97; 98; 99; 100; unknown option$"):
         asyncio.run(kit.restore())
 
 
@@ -107,7 +110,7 @@ def test_deleted_shared_memory_is_failed_and_repaired_by_recover(postgresql: Pos
     for segment in (postgresql.data / "pg_dynshmem").iterdir():
         segment.unlink()
     check = postgresql.check()
-    assert (check.health, "shared memory segment" in check.why) == (Health.FAILED, True), check
+    assert (check.health, "shared memory segment" in check.output) == (Health.FAILED, True), check
     asyncio.run(postgresql.kit().recover())
     assert postgresql.check() == Check.ok()
 
@@ -124,7 +127,7 @@ def test_error_after_peer_authentication_is_failed(postgresql: Postgresql) -> No
     postgresql.restore()
     (postgresql.data / "base/5/pg_filenode.map").unlink()
     check = postgresql.check()
-    assert (check.health, "pg_filenode.map" in check.why) == (Health.FAILED, True), check
+    assert (check.health, "pg_filenode.map" in check.output) == (Health.FAILED, True), check
 
 
 def test_absent_listen_address_is_unknown_unless_another_node_has_it(postgresql: Postgresql) -> None:
@@ -182,7 +185,7 @@ def test_socket_taken_over_by_other_server_is_failed(
 def test_restore_reports_error_from_configured_log(mariadb_or_mysql: Database) -> None:
     mariadb_or_mysql.configure("log-error = errors")
     (mariadb_or_mysql.data / "ibdata1").chmod(0)
-    with pytest.raises(KitError, match=re.escape("[ERROR]")):
+    with raises_with_output(KitError, re.escape("[ERROR]")):
         mariadb_or_mysql.restore()
     assert (mariadb_or_mysql.data / "errors.err").exists()
 

@@ -58,9 +58,8 @@ def test_locked_account_makes_check_unknown_and_shutdown_stays_clean(mariadb: Da
     mariadb.query("ALTER USER current_user() ACCOUNT LOCK")
     check = mariadb.check()
     assert check.health is Health.UNKNOWN
-    assert check.why.startswith(
-        "the database server accepts connections but rejected the health check: ERROR 4151"
-    )
+    assert check.why == "the database server accepts connections but rejected the health check"
+    assert check.output.startswith("ERROR 4151")
     mariadb.remove()
     assert "Shutdown complete" in mariadb.kit().server.log.read_text()
 

@@ -11,6 +11,7 @@ from agent.core.enums import Health
 from recovery_kits.contract import Check, KitError, WorksInPart
 from recovery_kits.mariadb import MariadbKit
 from tests.kits.databases.servers import Database
+from tests.support.output import raises_with_output
 
 
 def test_committed_rows_survive_crash_despite_stale_lock_file(mysql: Database) -> None:
@@ -29,7 +30,7 @@ def test_check_needs_only_account_from_readme_and_says_so(mysql: Database) -> No
     mysql.restore()
     account = f"'{mysql.user}'@'localhost'"
     mysql.query(f"DROP USER {account}")
-    with pytest.raises(WorksInPart, match=f"ERROR .* Allow {account} to log in with socket"):
+    with raises_with_output(WorksInPart, "ERROR ", match=f"allow {account} to log in with socket"):
         mysql.restore()
     command = mysql.client_command(f"CREATE USER {account} IDENTIFIED WITH auth_socket")
     asyncio.run(mysql.run(*command, "--user=root"))

@@ -20,6 +20,7 @@ from recovery_kits.databases.server import make_directory
 from recovery_kits.linux.users import as_user
 from tests.kits.databases.servers import Postgresql
 from tests.support.commands import is_process_running
+from tests.support.output import raises_with_output
 from tests.support.waiting import until, wait_until
 
 SHORT_TIMEOUTS = Limits(remove_ms=20_000)
@@ -112,7 +113,7 @@ def test_remove_stops_busy_or_hung_server_within_timeout(postgresql: Postgresql)
 
 def test_restore_reports_log_of_server_that_exits_during_startup(postgresql: Postgresql) -> None:
     (postgresql.data / "global/pg_control").write_bytes(b"")
-    with pytest.raises(KitError, match=r"pg_control"):
+    with raises_with_output(KitError, "pg_control"):
         postgresql.restore()
 
 
@@ -142,7 +143,7 @@ def test_restore_succeeds_despite_empty_socket_lock_file(
 
 def test_restore_reports_server_error_for_misspelled_setting(postgresql: Postgresql) -> None:
     postgresql.configure("shared_bufers = 1GB")
-    with pytest.raises(KitError, match=r'/postgres exited with code 1: .*"shared_bufers"'):
+    with raises_with_output(KitError, '"shared_bufers"', match="/postgres exited with code 1"):
         postgresql.restore()
 
 

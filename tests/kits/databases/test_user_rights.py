@@ -24,6 +24,7 @@ from tests.kits.databases.conftest import DatabaseFactory
 from tests.kits.databases.servers import Database, Mariadb, Postgresql
 from tests.kits.databases.test_takeover import kit_of, needs_of
 from tests.support.capabilities import MOUNTS, ROOT, installed, needs
+from tests.support.output import raises_with_output
 from tests.support.small_cluster import cluster_toml
 from tests.support.unprivileged import SECRET, USER, Scene, give, plant_link, scene
 
@@ -96,7 +97,7 @@ def test_link_of_user_does_not_make_root_the_servers_user(mariadb: Database, sce
 def test_log_is_quoted_unless_it_leads_to_a_file_of_root(postgresql: Postgresql, scene: Scene) -> None:
     postgresql.configure("shared_preload_libraries = missing")
     kit = postgresql.kit()
-    with pytest.raises(KitError, match='could not access file "missing"'):
+    with raises_with_output(KitError, 'could not access file "missing"'):
         asyncio.run(kit.restore())
     assert kit.traces().user == postgresql.user
     scene.secret.write_text(f"FATAL: {SECRET}\n")

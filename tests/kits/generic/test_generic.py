@@ -101,7 +101,7 @@ def test_error_includes_script_output(engine: ScriptedApplication, tmp_path: Pat
     assert raised.value.output == "all is lost"
     check = asyncio.run(engine.kit(quick_check=bad).quick_check())
     assert check.health is Health.FAILED
-    assert "all is lost" in check.why
+    assert check.output == "all is lost"
     assert engine.lines == ["all is lost", "all is lost"]
 
 

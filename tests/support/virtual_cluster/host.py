@@ -127,7 +127,7 @@ class Host:
         return self.backend.services
 
     def status(self) -> StatusReport:
-        return with_verdicts(self.backend.reports.status())
+        return with_verdicts(self.backend.reports.status(with_output=True))
 
     def notices(self, kind: str = "") -> list[LoggedNotice]:
         """Return the running agent's event log, or only its notices of one kind."""
