@@ -38,6 +38,7 @@ pytestmark = pytest.mark.parametrize("commit", LATER_RELEASES)
 
 # The JSON fields that were added to released topics. Releases that lack a field ignore it.
 ADDED_FIELDS = {
+    "diagnoses": {"reason", "output"},
     "file-manifest": {"survey", "notes", "images"},
     "file-origins": {"unordered_digest"},
     "files": {"surveyed", "changes"},

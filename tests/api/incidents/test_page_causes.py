@@ -109,7 +109,7 @@ def test_page_with_a_long_quotation_is_cut_at_its_end(pager, web):
     run(fail_over, cluster_toml() + WEB, is_trusted=True)
     assert "fatal: the role is not allowed to do so" in pager.lines[0]
     assert pager.lines[0].endswith("…)")
-    assert max(len(sent.body.replace(sent.output, "").split()) for sent in pager.messages) <= 50
+    assert max(len(sent.body.replace(sent.output or "", "").split()) for sent in pager.messages) <= 50
 
 
 def test_page_omits_the_line_of_the_log_by_default(pager, web):

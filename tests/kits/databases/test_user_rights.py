@@ -103,7 +103,7 @@ def test_log_is_quoted_unless_it_leads_to_a_file_of_root(postgresql: Postgresql,
     scene.secret.write_text(f"FATAL: {SECRET}\n")
     kit.server.log.unlink()
     plant_link(kit.server.log, scene.secret, postgresql.user)
-    assert SECRET not in asyncio.run(kit.server.explain_exit())
+    assert SECRET not in repr(asyncio.run(kit.server.explain_exit()))
     assert SECRET not in asyncio.run(postgresql.kit().server.log_tail())
 
 
