@@ -35,6 +35,7 @@ _COLUMNS = {
     "svname",
     "status",
     "check_status",
+    "check_code",
     "check_desc",
     "last_chk",
     "weight",
@@ -70,6 +71,7 @@ class BackendStats:
     answer_ms: int  # The mean total time of the last 1,024 requests.
     begins_ms: int  # The mean time until a response begins, without queue time. 0 if the pool is not HTTP.
     why: str = ""  # The result of the failed health check, if the backend is down.
+    output: str = ""  # The text that the backend has sent in response to that check.
     weight_percent: int = 100  # The percentage of the configured weight that is in effect.
     at_once: int = 0  # The limit on concurrent requests, or 0 for no limit.
     errors: int = 0  # The number of requests in `total` that received a 5xx status.
@@ -164,9 +166,7 @@ def _parse_backend(row: Mapping[str, str], drains: Mapping[str, BackendState]) -
     state = _STATES.get(row["status"].partition(" ")[0], "down")
     if state == "down" and row["svname"] in drains:
         state = "drained"
-    down_reason = ": ".join(filter(None, (row["check_desc"], row["last_chk"]))) if state == "down" else ""
-    if state == "down" and _last_check(row) in {"INI", *_CHECK_PASSED}:
-        down_reason = AWAITING_CHECK
+    down_reason, output = _explain_failure(row) if state == "down" else ("", "")
     return BackendStats(
         name=row["svname"],
         state=state,
@@ -176,12 +176,23 @@ def _parse_backend(row: Mapping[str, str], drains: Mapping[str, BackendState]) -
         answer_ms=_number(row["ttime"]),
         begins_ms=_number(row["rtime"]),
         why=down_reason,
+        output=output,
         at_once=_number(row["slim"]),
         errors=_number(row["hrsp_5xx"]),
         waiting=_number(row["qcur"]),
         user_weight=_number(row["uweight"]),
         answers=state not in {"down", "drained"} and _last_check(row) in _CHECK_PASSED,
     )
+
+
+def _explain_failure(row: Mapping[str, str]) -> tuple[str, str]:
+    """Return the reason why a backend is down, and the text that may be the backend's own."""
+    if _last_check(row) in {"INI", *_CHECK_PASSED}:
+        return AWAITING_CHECK, ""
+    if not _last_check(row).startswith("L7"):
+        return ": ".join(filter(None, (row["check_desc"], row["last_chk"]))), ""
+    code = row["check_code"]
+    return f"{row['check_desc']} {code}" if _number(code) else row["check_desc"], row["last_chk"]
 
 
 def _last_check(row: Mapping[str, str]) -> str:

@@ -42,10 +42,7 @@ IDENTITIES = """
 systemctl show --property MainPID app postgresql@15-main
 stat --format '%i %n' /sys/block/md*/md/dev-*
 """
-NEW_KEY = "defaults"
-OLD_SETTING = f'{NEW_KEY} = "0.6"'
-NEW_SETTING = f'{NEW_KEY} = "0.7"'  # The last release cannot read this value.
-OLD_NOTICES = 'notices = ["incident"]'
+NEW_SETTING = "include_output = true"  # The last release cannot read this key.
 # The lab is no production system, so the doctor finds problems under every release.
 DOCTOR = "kage doctor --json 2>doctor.log || [ $? = 1 ]"
 # This leaves 8 % of the system disk free, which raises a warning but keeps a standby ready.
@@ -139,12 +136,6 @@ def count_findings(reports: dict[str, Any]) -> Counter[tuple[str, str, str]]:
     )
 
 
-def list_new_kinds() -> list[str]:
-    """Return the kinds of notice that the changelog tells the operator to remove before a downgrade."""
-    (step,) = re.findall(r"Remove (.*) from each destination's `notices`", DOWNGRADE)
-    return re.findall(r"`(.*?)`", step)
-
-
 def documented(command: str) -> str:
     """Return a command after asserting that the guide or the changelog contains it."""
     assert command in MANUAL
@@ -212,7 +203,10 @@ def test_upgrade_needs_no_action_and_disturbs_no_client(shop: PackagedCluster, n
         steps = shop.run(shop.standby, f"{unpack}\n{show}".replace("FILE", new.name))
         assert re.findall(r"^# (db-\d+),", steps, re.MULTILINE) == [shop.standby, shop.owner]
         assert steps.count(f"apt install ./{new.name}\n") == 2
-        assert "before" not in steps.lower()
+        # Only the owner has the database's settings.
+        assert re.findall(r"Before you install .*: run (.*) as root", steps) == ["`kage upgrade --plan`"]
+        on_owner = shop.run(shop.owner, f"{unpack}\n{show}".replace("FILE", new.name))
+        assert "before" not in on_owner.lower()
         install(shop, "apt install ./FILE", new)
 
 
@@ -223,12 +217,7 @@ def test_upgraded_cluster_has_only_new_notes_and_sends_nothing(
     with undisturbed(shop, "checks after the upgrade"):
         shop.run_on_both("kage check")
         reports = run_doctor(shop)
-        # The changelog recommends this command for the mdadm.conf that release 0.6.0 has written.
-        for node, report in reports.items():
-            (note,) = (note for note in report["notes"] if "the initramfs ignores" in note)
-            shop.run(node, note.partition(": run ")[2])
     assert not count_findings(reports) - old_findings
-    assert all(NEW_SETTING in " ".join(report["notes"]) for report in reports.values())
     # The agents have measured the free space, so they had their chance to warn.
     assert all(shop.api(node).status().filesystems for node in shop.guests)
     assert shop.webhook.messages() == earlier
@@ -280,15 +269,14 @@ def test_upgraded_cluster_sends_new_notifications_only_for_faults(
 
 
 def test_changelog_names_every_setting_that_prevents_the_downgrade(shop: PackagedCluster, old: Path) -> None:
-    assert f"`{NEW_SETTING}` to `{OLD_SETTING.partition(' = ')[2]}`" in DOWNGRADE
-    assert set(list_new_kinds()) == {kind.value for kind in Kind} - RELEASED_KINDS
-    notices = f"notices = {json.dumps(['incident', *list_new_kinds()])}"
-    with undisturbed(shop, "new settings and their removal"):
-        shop.configure(f"s/^{OLD_SETTING}/{NEW_SETTING}/", f"s/^notices = .*/{notices}/")
-        obstacles = re.findall(r"before downgrading: (.*)", plan(shop, shop.owner, old))
-        shop.configure(f"s/^{NEW_SETTING}/{OLD_SETTING}/", f"s/^notices = .*/{OLD_NOTICES}/")
-    for setting in (NEW_SETTING, *list_new_kinds()):
-        assert any(setting in obstacle for obstacle in obstacles)
+    key = NEW_SETTING.partition(" ")[0]
+    assert f"Remove `{key}`" in DOWNGRADE
+    assert {kind.value for kind in Kind} == RELEASED_KINDS
+    with undisturbed(shop, "new setting and its removal"):
+        shop.configure(f"/^notices = /a {NEW_SETTING}")
+        (obstacle,) = re.findall(r"before downgrading: (.*)", plan(shop, shop.owner, old))
+        shop.configure(f"/^{key} /d")
+    assert key in obstacle
     assert "before downgrading" not in plan(shop, shop.owner, old)
 
 

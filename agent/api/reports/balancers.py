@@ -37,6 +37,7 @@ class PoolMemberView(msgspec.Struct, frozen=True, kw_only=True):
     total: int = 0  # Requests since the load balancer started.
     answer_ms: int = 0  # Recent average response time.
     why: str = ""  # The reason why the backend is down.
+    output: str = ""  # The backend's own text, with which `why` ends.
     drain: str = ""  # The stage of an operator's or a scale-in's drain: "sessions", "requests" or "done".
 
 

@@ -23,8 +23,10 @@ from agent.api.reports.balancers import BALANCERS, PoolDetails, PoolReport, desc
 from agent.api.routes.core_commands import CoreCommands
 from agent.api.routes.kit_queries import KitQueries
 from agent.api.routes.openapi import Operation, TimeoutWrapper, console_get, console_post
+from agent.api.transport.caller import wants_output
 from agent.api.transport.responses import HttpError, command_response, decode, read_body, to_json
 from agent.api.views.facade import Facade
+from agent.api.views.output import reveal_backends
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit
 from agent.core.protocol_version import OVERRIDE_SYNC_VERSION
@@ -98,9 +100,10 @@ class BalancerEndpoints:
             ),
         )
 
-    async def list_pools(self, _request: Request) -> Response:
+    async def list_pools(self, request: Request) -> Response:
         """Respond with the status of the backend pools of all load balancers."""
-        return to_json(await query_pools(self._core, self._reports.status()))
+        reports = await query_pools(self._core, self._reports.status())
+        return to_json(list(map(reveal_backends, reports)) if wants_output(request) else reports)
 
     async def drain(self, request: Request) -> Response:
         """Start or end the draining of a backend on all nodes of every load balancer that uses the backend.

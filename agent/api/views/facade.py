@@ -34,7 +34,7 @@ from agent.api.views.bystanders import bystanders_report
 from agent.api.views.cluster import hierarchy_view, node_view
 from agent.api.views.console import console_report
 from agent.api.views.events import event_view, event_views, source_view
-from agent.api.views.output import reveal_condition, reveal_hierarchy, reveal_readiness
+from agent.api.views.output import conceal_hierarchy, reveal_condition, reveal_hierarchy, reveal_readiness
 from agent.api.views.plan import (
     interruption_views,
     plan_report,
@@ -115,7 +115,7 @@ class Facade:
             operations=operations,
             conditions=conditions,
             nodes=[node_view(agent, node, name) for name in cluster.nodes],
-            hierarchies=list(map(reveal_hierarchy, hierarchies)) if with_output else hierarchies,
+            hierarchies=list(map(reveal_hierarchy if with_output else conceal_hierarchy, hierarchies)),
             arbiter=arbiter,
             departing=node.state.departing and (node.state.leave is None or node.state.leave.failed is None),
             removed_by=node.state.quorum.removal.peer if node.state.quorum.removal is not None else "",

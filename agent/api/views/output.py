@@ -6,31 +6,33 @@ words its incidents and events from those reports.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from msgspec.structs import replace
 
-from agent.api.reports import HierarchyOnNode, HierarchyView, ReadyView, ShortfallView
+from agent.api.reports import HierarchyOnNode, HierarchyView, ReadyView, ResourceOnNode, ShortfallView
+from agent.api.reports.balancers import PoolMemberView, PoolReport
 from agent.api.reports.evidence import Evidence
 from agent.core.output import find_output, join_output, reveal_output
-from agent.i18n import texts
+from agent.core.phrases import message
+from agent.i18n import in_english, texts
 from agent.pools.reports import PoolShown
 from agent.system.condition_view import ConditionView
 
 
 def reveal_hierarchy(view: HierarchyView) -> HierarchyView:
     """Return the status of a hierarchy with the output in its reasons."""
-    resources = [
-        replace(
-            resource,
-            nodes={
-                name: replace(state, why=join_output(state.why, state.output)) if state.output else state
-                for name, state in resource.nodes.items()
-            },
-        )
-        for resource in view.resources
-    ]
-    return replace(
-        view, resources=resources, nodes={name: _reveal_node(state) for name, state in view.nodes.items()}
+    view = _map_resources(
+        view,
+        lambda state: replace(state, why=join_output(state.why, state.output)) if state.output else state,
     )
+    return replace(view, nodes={name: _reveal_node(state) for name, state in view.nodes.items()})
+
+
+def conceal_hierarchy(view: HierarchyView) -> HierarchyView:
+    """Return the status of a hierarchy without the texts of progress, which may be lines of a log."""
+    omitted = in_english(message("omitted"))
+    return _map_resources(view, lambda state: replace(state, progress=omitted) if state.progress else state)
 
 
 def reveal_condition(view: ConditionView) -> ConditionView:
@@ -44,7 +46,24 @@ def reveal_condition(view: ConditionView) -> ConditionView:
 def reveal_evidence(evidence: Evidence) -> Evidence:
     """Return the evidence for the health state with the output in its texts."""
     conditions = [reveal_condition(view) for view in evidence.conditions]
-    return replace(evidence, conditions=conditions, pools=[reveal_pool(pool) for pool in evidence.pools])
+    return replace(
+        evidence,
+        conditions=conditions,
+        pools=[reveal_pool(pool) for pool in evidence.pools],
+        balancers=[reveal_backends(report) for report in evidence.balancers],
+    )
+
+
+def reveal_backends(report: PoolReport) -> PoolReport:
+    """Return the status of a load balancer's pool with the responses of the backends in their reasons."""
+
+    def reveal(backend: PoolMemberView) -> PoolMemberView:
+        return replace(backend, why=join_output(backend.why, backend.output)) if backend.output else backend
+
+    nodes = {
+        name: replace(pool, members=list(map(reveal, pool.members))) for name, pool in report.nodes.items()
+    }
+    return replace(report, nodes=nodes)
 
 
 def reveal_pool(pool: PoolShown) -> PoolShown:
@@ -77,3 +96,11 @@ def _reveal_node(state: HierarchyOnNode) -> HierarchyOnNode:
         shortfalls=[join_output(text, find_output(phrase)) for text, phrase in problems],
         shortfall_phrases=reveal_output(state.shortfall_phrases),
     )
+
+
+def _map_resources(view: HierarchyView, convert: Callable[[ResourceOnNode], ResourceOnNode]) -> HierarchyView:
+    resources = [
+        replace(resource, nodes={name: convert(state) for name, state in resource.nodes.items()})
+        for resource in view.resources
+    ]
+    return replace(view, resources=resources)

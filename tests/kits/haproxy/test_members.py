@@ -18,14 +18,14 @@ from recovery_kits.haproxy.members import (
 
 ABC = ("a", "b", "c")
 COLUMNS = "pxname,svname,qcur,scur,stot,status,weight,check_desc,last_chk,ttime,rtime,slim,hrsp_5xx,uweight,"
-COLUMNS += "check_status"
+COLUMNS += "check_status,check_code"
 
 
 def pool_stats(drains: Mapping[str, BackendState] = MappingProxyType({}), /, **states: str) -> PoolStats:
     """Build the statistics of a pool with the backends `ABC`. Backends that are not in `states` are up."""
     checks = {name: "L4TOUT" if states.get(name, "").startswith("DOWN") else "L4OK" for name in ABC}
     rows = [
-        f"shop,{name},,0,5,{states.get(name, 'UP')},1,Layer4 timeout,,7,6,,,1,{checks[name]}" for name in ABC
+        f"shop,{name},,0,5,{states.get(name, 'UP')},1,Layer4 timeout,,7,6,,,1,{checks[name]}," for name in ABC
     ]
     stats = "\n".join(
         [f"# {COLUMNS}", "web,FRONTEND,,0,9,OPEN,,,,,,,,", *rows, "shop,BACKEND,4,0,9,UP,3,,,7,6,,,3", ""]
@@ -134,9 +134,20 @@ def test_mass_failure_emits_a_bounded_number_of_notices() -> None:
 
 def test_pool_totals_include_requests_that_reached_no_backend() -> None:
     def totals(responses_5xx: str) -> tuple[int, int, int]:
-        row = f"shop,BACKEND,0,0,90,DOWN,0,,,7,6,,{responses_5xx},0,,2,3"
+        row = f"shop,BACKEND,0,0,90,DOWN,0,,,7,6,,{responses_5xx},0,,,2,3"
         stats = parse_stats("shop", f"# {COLUMNS},econ,eresp\n{row}\n", {})
         return stats.requests, stats.errors, stats.answer_ms
 
     assert totals("80") == (90, 80, 7)
     assert totals("") == (90, 5, 7)  # A TCP pool has no status codes.
+
+
+def test_response_of_backend_is_output_and_stays_out_of_the_event() -> None:
+    row = "shop,a,,0,5,DOWN,1,Layer7 wrong status,no login with hunter2,7,6,,,1,L7STS,500"
+    stats = parse_stats("shop", f"# {COLUMNS}\n{row}\nshop,BACKEND,4,0,9,UP,3,,,7,6,,,3,,\n", {})
+    assert (stats.members[0].why, stats.members[0].output) == (
+        "Layer7 wrong status 500",
+        "no login with hunter2",
+    )
+    (_, text), *_ = health_events("shop", pool_stats(), stats)
+    assert "(Layer7 wrong status 500)" in text
