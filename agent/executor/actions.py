@@ -28,7 +28,7 @@ from agent.executor.exit_monitor import has_processes
 from agent.executor.fault_injection import FaultInjector
 from agent.executor.health_checks import HealthMonitor
 from agent.executor.interruptions import Interruptions
-from agent.executor.kit_output import separate_check, separate_error
+from agent.executor.kit_output import describe_for_log, separate_check, separate_error
 from agent.executor.overtime import END_WAIT, SAMPLES_PER_TIMEOUT, Overtime
 from agent.executor.probe import Symptom
 from agent.executor.start_watch import StartWatch
@@ -485,7 +485,9 @@ async def _diagnose(kit: Kit[Any], running: _RunningAction, monitor: HealthMonit
             return True
         except (Exception, SystemExit) as error:  # noqa: BLE001 (a third-party kit may raise any exception)
             _log.info(
-                "%s: cannot determine whether the application is running: %r", running.request.tag, error
+                "%s: cannot determine whether the application is running: %s",
+                running.request.tag,
+                describe_for_log(error),
             )
             return False
 

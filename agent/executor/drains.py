@@ -24,6 +24,7 @@ from agent.core.events import DrainChanged
 from agent.core.ids import HierarchyId, Tag
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Goal
+from agent.executor.kit_output import describe_for_log
 from agent.system.clock import boottime_ms
 from recovery_kits.sdk.drains import DrainsClients
 
@@ -176,4 +177,6 @@ async def _supervise(tag: Tag, method: Callable[[], Awaitable[None]], timeout_s:
         async with asyncio.timeout(timeout_s):
             await method()
     except (Exception, SystemExit) as error:  # noqa: BLE001 (a kit must not end the agent)
-        _log.warning("%s: the drain did not complete, and the stop continues: %r", tag, error)
+        _log.warning(
+            "%s: the drain did not complete, and the stop continues: %s", tag, describe_for_log(error)
+        )

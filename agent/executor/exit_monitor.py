@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import Any
 
 from agent.core.ids import Tag
+from agent.executor.kit_output import describe_for_log
 from agent.executor.labelled_processes import LabelledRun, LabelScanner
 from agent.executor.pidfd_watch import PidfdWatch
 from agent.fencing.reset_scope import INITIAL_PID_NAMESPACE
@@ -59,7 +60,7 @@ def processes_of(tag: Tag, kit: Kit[Any]) -> Collection[int]:
     try:
         return kit.processes()
     except (Exception, SystemExit) as error:  # noqa: BLE001 (a kit must not end the agent)
-        _log.warning("%s: the kit cannot list the resource's processes: %r", tag, error)
+        _log.warning("%s: the kit cannot list the resource's processes: %s", tag, describe_for_log(error))
         return ()
 
 

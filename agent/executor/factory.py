@@ -209,7 +209,7 @@ class KitFactory:
             log=log,
             tell=partial(warn, Kind.RESOURCE_RECOVERED),
             report_forced_stop=partial(warn, Kind.STOP_FORCED),
-            tell_pool=partial(self._emit_pool_event, tag),
+            tell_pool=lambda event, text: self._emit_pool_event(tag, event, separate_text(kind, text)),
             progress=partial(self._progress, tag),
             conditions=ResourceConditions(self._conditions, hierarchy.name, tag, kind),
             flows=self.flows,
@@ -230,7 +230,7 @@ class KitFactory:
             reason = f"{type(error).__name__}: {error}"
             raise KitCreationError(f"{setup.tag}: cannot initialize the {setup.kit} kit: {reason}") from error
 
-    def _emit_pool_event(self, tag: Tag, event: PoolEvent, text: str) -> None:
+    def _emit_pool_event(self, tag: Tag, event: PoolEvent, text: Text) -> None:
         if event == "pool-down":
             self._emit(Kind.POOL_DOWN, Severity.ALARM, text, tag)
         else:

@@ -5,11 +5,14 @@ Invariant: every text of a kit counts as output, unless the kit is built in or d
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
 from agent.core.output import join_output, separate_output, with_output
 from agent.core.phrases import Text
+from agent.system.log import mark_output
 from recovery_kits.contract import Check, Finding, Kit, KitError
 
 
@@ -37,6 +40,21 @@ def separate_error(kit: Kit[Any], error: BaseException) -> tuple[str, str]:
     if isinstance(error, KitError):
         return separate_kit_output(type(kit), str(error.reason), error.output)
     return type(error).__name__, str(error)
+
+
+@contextmanager
+def separating_errors(kit: Kit[Any]) -> Iterator[None]:
+    """Move the output out of the reason of a `KitError` that the block raises."""
+    try:
+        yield
+    except KitError as error:
+        error.reason, error.output = separate_error(kit, error)
+        raise
+
+
+def describe_for_log(error: BaseException) -> str:
+    """Return the type of a kit's exception, and its message as output."""
+    return mark_output(type(error).__name__, str(error))
 
 
 def separate_text(kind: type[Kit[Any]], text: Text) -> Text:

@@ -20,7 +20,7 @@ from agent.core.ids import NodeId, Tag
 from agent.core.model import Cluster, Thing
 from agent.core.output import join_output
 from agent.executor.check_runner import CHECK_TIMEOUT_S, check_timeout_s, run_check
-from agent.executor.kit_output import separate_finding
+from agent.executor.kit_output import describe_for_log, separate_finding, separating_errors
 from agent.executor.probe import NO_PROBES, Probe
 from recovery_kits.contract import EVERY_PART, Finding, Kit, KitError, Part
 
@@ -132,7 +132,8 @@ async def validation_findings(
 
 async def validate_resource(kit: Kit[Any], probe: Probe | None) -> list[Finding]:
     """Return the findings of a resource's kit and of its health check. Call it through `run_check`."""
-    of_kit = [separate_finding(kit, finding) for finding in await kit.validate()]
+    with separating_errors(kit):
+        of_kit = [separate_finding(kit, finding) for finding in await kit.validate()]
     return [*of_kit, *(await probe.validate() if probe else ())]
 
 
@@ -243,10 +244,9 @@ async def _managed_objects(tag: Tag, kit: Kit[Any]) -> Sequence[Thing]:
         return ()
     except (Exception, SystemExit) as error:  # noqa: BLE001 (a kit must not end the agent)
         _log.warning(
-            "Cannot check the resource %s for conflicts with other resources: %s: %s",
+            "Cannot check the resource %s for conflicts with other resources: %s",
             tag,
-            type(error).__name__,
-            error,
+            describe_for_log(error),
         )
         return ()
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -22,6 +22,7 @@ from agent.core.model import Cluster
 from agent.core.phrases import Phrase, Text, message
 from agent.executor.check_runner import describe_error, own_finding
 from agent.executor.data_placement import Placement, StorageMap
+from agent.executor.kit_output import separating_errors
 from agent.executor.needed_directories import find_uncreated
 from agent.system import tmpfiles, user_paths
 from agent.system.blocking import BlockingRunner
@@ -59,11 +60,14 @@ class Expectations:
 
 
 @asynccontextmanager
-async def uncertain_on_error(findings: list[Finding], subject: str) -> AsyncIterator[None]:
+async def uncertain_on_error(
+    kit: Kit[Any] | None, findings: list[Finding], subject: str
+) -> AsyncIterator[None]:
     """Limit the duration of a block that calls a kit, and add any failure to `findings` as uncertain."""
     try:
         async with asyncio.timeout(KIT_TIMEOUT_S):
-            yield
+            with separating_errors(kit) if kit else nullcontext():
+                yield
     except (Exception, SystemExit) as error:  # noqa: BLE001 (a kit must not end the agent)
         reason, output = describe_error(error)
     else:
@@ -86,7 +90,7 @@ class TakeoverVerifier:
         """Check that the data of a resource, as far as this node can see it, follows the service."""
         kit, placement = kits[tag], Placement()
         if isinstance(kit, VerifiesTakeover):
-            async with uncertain_on_error(placement.findings, "where the data is stored"):
+            async with uncertain_on_error(kit, placement.findings, "where the data is stored"):
                 paths = await kit.data_paths()
                 return await self._in_thread(lambda: StorageMap(cluster, kits, tag, unverified).check(paths))
         return placement
@@ -99,7 +103,7 @@ class TakeoverVerifier:
         The items of a kit that implements `VerifiesTakeover` exclude those that move with the service.
         """
         kit, expected, items = kits[tag], Expectations(), list[Same]()
-        async with uncertain_on_error(expected.findings, "what a standby needs"):
+        async with uncertain_on_error(kit, expected.findings, "what a standby needs"):
             if isinstance(kit, HasDiskFormat):
                 expected.disk_format = await kit.disk_format()
             if not isinstance(kit, VerifiesTakeover):
@@ -134,7 +138,7 @@ class TakeoverVerifier:
         `gets_data` is true if a dependency would bring the resource's data to this node in a takeover.
         """
         findings = list(expected.findings)
-        async with uncertain_on_error(findings, f"whether this standby has what {owner} uses"):
+        async with uncertain_on_error(kits.get(tag), findings, f"whether this standby has what {owner} uses"):
             findings += await self._check_files(expected.files, message("this-standby"))
             findings += await self._check_directories(expected.directories)
             if expected.disk_format is not None:

@@ -96,6 +96,7 @@ class StandbyCheck(msgspec.Struct, frozen=True, omit_defaults=True):
     notes: list[str] = msgspec.field(default_factory=list)  # the differences that do not affect readiness
     service: ServiceView | None = None
     noted: list[Shortfall] = msgspec.field(default_factory=list)  # `notes` with their IDs, since 0.6.0
+    output: str = ""  # the output that explains `why_not`
 
 
 class _Basis(NamedTuple):
@@ -399,6 +400,7 @@ class Readiness:
             ),
             service=service,
             noted=findings.notes,
+            output=findings.doubt_output,
         )
         return result, needs is not None
 

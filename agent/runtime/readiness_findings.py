@@ -19,6 +19,7 @@ class SortedFindings:
     problems: list[Shortfall] = field(default_factory=list)
     notes: list[Shortfall] = field(default_factory=list)  # The prominent ones come first.
     doubts: list[str] = field(default_factory=list)
+    doubt_output: str = ""  # The output that explains the first of the doubts that has any.
 
 
 def identify_kit_finding(finding: Finding) -> CheckId:
@@ -65,6 +66,7 @@ def sort_findings(
     for about, finding in unique:
         if not (finding.certain or finding.access or finding.note):
             result.doubts.append(redact(describe_with_remedy(about, finding.problem, finding.remedy)))
+            result.doubt_output = result.doubt_output or redact(finding.output)
             continue
         check = identify_kit_finding(finding) if (about, finding) in of_kits else _identify(finding)
         effect = find_effect(check)

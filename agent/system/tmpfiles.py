@@ -39,6 +39,6 @@ def describe_remedy(directory: Path | str, user: str) -> str:
     with suppress(KeyError):
         group = grp.getgrgid(pwd.getpwnam(user).pw_gid).gr_name
     return (
-        f"if {user} is meant to have that directory, add the line `d {name} 0755 {user} {group} -` to a "
-        "*.conf file in /etc/tmpfiles.d on every node, and run `systemd-tmpfiles --create`"
+        f"add `d {name} 0755 {user} {group} -` to /etc/tmpfiles.d/NAME.conf on every node and run "
+        f"`systemd-tmpfiles --create`, if {user} is meant to have that directory"
     )

@@ -38,6 +38,7 @@ _PROPERTIES = (
 )
 _SECONDS = {"y": 31_557_600, "month": 2_629_800, "w": 604_800, "d": 86_400, "h": 3_600, "min": 60, "s": 1}
 _TERMINATED = "143"  # The exit status with which a JVM or a shell answers SIGTERM.
+_EXITED = "1"  # ExecMainCode of a process that has exited by itself.
 _KILLED = "2"  # CLD_KILLED, as the value of ExecMainCode.
 
 
@@ -78,6 +79,7 @@ class UnitStatus:
     reloaded_at_s: float = 0.0  # The monotonic time at which a reload of this run last began or ended, or 0.
     exited_pid: int = 0  # The main process of the latest run if it has exited, or 0.
     has_received_sigkill: bool = False  # That process has ended through SIGKILL.
+    exit_status: int = 0  # The status with which that process has exited by itself, or 0.
     has_start_post: bool = False  # The start includes an ExecStartPost command.
     stop_deadline_s: float = math.inf  # The monotonic time at which TimeoutStopSec ends the running stop.
 
@@ -154,6 +156,7 @@ async def query_unit(run: Run, name: str) -> UnitStatus:
         has_extended_start=_has_extended_start(values),
         exited_pid=int(values["ExecMainPID"] or 0) if values["ExecMainCode"] not in {"", "0"} else 0,
         has_received_sigkill=(values["ExecMainCode"], values["ExecMainStatus"]) == (_KILLED, "9"),
+        exit_status=int(values["ExecMainStatus"] or 0) if values["ExecMainCode"] == _EXITED else 0,
         has_start_post=bool(values["ExecStartPost"]),
         stop_deadline_s=_find_stop_deadline(values),
     )
@@ -176,7 +179,8 @@ async def explain_failure(run: Run, unit: UnitStatus, reason: str, *, is_start: 
     """
     journal = await _read_journal(run, unit, *(() if is_start else (f"--since=-{CRASH_PERIOD_S}s",)))
     line = "" if unit.has_received_sigkill else find_decisive_line(journal.split("\n"), is_start=is_start)
-    reason = f"{reason} (see `journalctl -u {shell_word(unit.name)}`)"
+    status = f"exit status {unit.exit_status}; " if unit.exit_status else ""
+    reason = f"{reason} ({status}see `journalctl -u {shell_word(unit.name)}`)"
     return Check.failed(reason, output=line or last_lines(journal))
 
 

@@ -6,8 +6,11 @@ import pytest
 
 from agent.core.enums import Action
 from agent.core.output import find_output
+from agent.executor.check_runner import run_check
 from agent.executor.kit_output import separate_finding, separate_text
+from agent.executor.preflight import validate_resource
 from agent.i18n import in_english
+from agent.runtime.readiness_findings import sort_findings
 from recovery_kits.contract import Check, CommandFailed, Finding, KitError
 from recovery_kits.ip.kit import IpKit
 from tests.support.fake_kit import FakeKit, action_harness, forever, raising, returning
@@ -58,3 +61,13 @@ def test_findings_and_events_of_own_kit_are_output_unlike_those_of_built_in_kit(
     text = separate_text(FakeKit, PRINTED)
     assert (in_english(text), find_output(text)) == ("the kit reports a problem", PRINTED)
     assert separate_text(IpKit, "the address was added again") == "the address was added again"
+
+
+@pytest.mark.usefixtures("unseparated")
+@on_loop
+async def test_failed_validation_of_own_kit_is_a_doubt_with_output(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(FakeKit, "validate", raising(KitError("t", "validate", PRINTED)))
+    (finding,) = await run_check(lambda: validate_resource(FakeKit(forever), None), 5)
+    found = sort_findings([("t", finding)], [], has_new_defaults=True, redact=str)
+    assert "hunter2" not in found.doubts[0]
+    assert found.doubt_output == PRINTED

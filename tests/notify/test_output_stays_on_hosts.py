@@ -31,7 +31,7 @@ pytestmark = pytest.mark.slow
 SECRET = re.compile(r"Zq7x(\w+)")
 # Each program prints a secret that names the kind of its output.
 PROGRAMS = {
-    "start": "echo 'fatal: bad password Zq7xstart'; exit 3",
+    "start": 'echo "fatal: $KAGE_TAG has the bad password Zq7xstart"; exit 3',
     "check": "echo 'error: cannot connect with Zq7xcheck'; exit 4",
     "recover": "echo 'error: Zq7xrecover' >&2; exit 5",
     "hang": "echo 'waiting with Zq7xhang'; exec sleep 600",
@@ -59,6 +59,9 @@ remove = "/bin/true"
 quick_check = "HOME/check"
 recover = "HOME/recover"
 check_interval = "200ms"
+[hierarchy.twin]
+nodes = ["a"]
+resource.sibling = { kit = "generic", id = "5", restore = "HOME/start", remove = "/bin/true" }
 [hierarchy.hangs]
 nodes = ["a"]
 [hierarchy.hangs.resource.hanging]
@@ -165,7 +168,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         assert "Zq7xrejected" in site.agent.api.reload_config().text
         wait_until(lambda: find_kinds(site.read_messages("trusted")) >= IN_EVENTS)
         wait_until(lambda: "Zq7xnotifier" in site.agent.log.read_text())
-        wait_until(lambda: len({message["hierarchy"] for message in site.read_messages("pager")}) >= 4)
+        wait_until(lambda: len({message["hierarchy"] for message in site.read_messages("pager")}) >= 5)
         last_id = site.read_messages("trusted")[-1]["id"]
         wait_until(lambda: site.read_messages("chat")[-1]["id"] >= last_id)
         yield site
@@ -199,6 +202,12 @@ def test_page_has_exit_code_and_says_where_to_read_the_rest(site: Site) -> None:
     assert page["output"] is None
 
 
+def test_failures_that_differ_only_in_their_output_get_their_own_advice(site: Site) -> None:
+    pages = {message["hierarchy"]: message["left"] for message in reversed(site.read_messages("pager"))}
+    assert "sibling" not in pages["starts"]
+    assert "starter" not in pages["twin"]
+
+
 def test_stored_event_of_older_release_is_delivered_as_guest_sees_it(site: Site) -> None:
     first = site.read_messages("chat")[0]
     assert (first["id"], first["kind"], first["text"]) == (1, "resource-failed", "(hidden from guests)")
@@ -215,8 +224,8 @@ def test_operator_sees_output(site: Site) -> None:
 
 def test_trusted_destination_gets_output_in_text_and_as_field(site: Site) -> None:
     message = next(message for message in site.read_messages("trusted") if message["resource"] == "starter")
-    assert message["output"] == "fatal: bad password Zq7xstart"
-    assert message["text"].endswith("start exited with code 3: fatal: bad password Zq7xstart")
+    assert message["output"] == "fatal: starter has the bad password Zq7xstart"
+    assert message["text"].endswith("start exited with code 3: fatal: starter has the bad password Zq7xstart")
 
 
 def test_bundle_has_output_on_request(site: Site) -> None:

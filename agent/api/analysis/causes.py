@@ -74,7 +74,7 @@ _REMEDIES = {
     "stopped": ("start-alone",),
     "inconclusive": ("inconclusive",),
     "operation-interrupted": ("finish-operation",),
-    "maintenance": ("end-maintenance", "finish-protect"),
+    "maintenance": ("end-maintenance", "end-renewed-maintenance", "finish-protect"),
 }
 # These headlines are the effect of their first reason.
 _EFFECT_HEADLINES = frozenset({"not-in-service", "silent"})

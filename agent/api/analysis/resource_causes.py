@@ -124,7 +124,12 @@ def _observe_failures(view: HierarchyView) -> Iterator[Cause]:
             if why:
                 values: Values = {"why": why}
                 yield Cause(
-                    id=causes.OBSERVED, values=values, nodes=[node], hierarchy=view.name, tag=resource.tag
+                    id=causes.OBSERVED,
+                    values=values,
+                    nodes=[node],
+                    hierarchy=view.name,
+                    tag=resource.tag,
+                    output=state.output,
                 )
 
 
@@ -154,7 +159,7 @@ def _is_decisive(found: Cause, view: HierarchyView) -> bool:
 def _identify(cause: Cause) -> tuple[str, str]:
     """Return what a finding says, without the times and process IDs in which two nodes differ."""
     values = str(sorted(item for item in cause.values.items() if item[0] != "pid"))
-    return cause.id, values if cause.is_fact else re.sub(r"\d+", "", values)
+    return cause.id, values if cause.is_fact else re.sub(r"\d+", "", values + cause.output)
 
 
 def _belongs_to(found: Cause, group: Sequence[Cause], view: HierarchyView) -> bool:

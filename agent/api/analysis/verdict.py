@@ -196,6 +196,8 @@ def _in_maintenance(hierarchy: HierarchyView, maintenance: MaintenanceView, verd
     reasons += [Saying(id="told", values={"why": maintenance.why})] if maintenance.why else []
     reasons += [Saying(id="maintenance-renewed")] if maintenance.renewed else []
     end = _end_maintenance_advice(hierarchy.name)
+    if maintenance.renewed:  # The reader of the page may not be the operator whose work is unfinished.
+        end = replace(end, id="end-renewed-maintenance")
     if is_growth_reason(maintenance.why):
         end = Advice(id="finish-protect")
         verdict = replace(verdict, advice=[step for step in verdict.advice if step.id not in STARTING_ADVICE])

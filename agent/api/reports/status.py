@@ -435,6 +435,7 @@ class StandbyView(msgspec.Struct, frozen=True, kw_only=True):
     node: str
     ready: bool | None  # None if readiness cannot be determined.
     why_unknown: str = ""
+    output: str = ""  # The output of the application, script or check with which `why_unknown` ends.
     compared_with: str | None = None
     looked_time: float | None = None
     shortfalls: list[ShortfallView] = msgspec.field(default_factory=list)

@@ -79,7 +79,12 @@ def reveal_readiness(view: ReadyView) -> ReadyView:
         return [replace(found, problem=join_output(found.problem, found.output)) for found in findings]
 
     standbys = [
-        replace(standby, shortfalls=reveal(standby.shortfalls), notes=reveal(standby.notes))
+        replace(
+            standby,
+            shortfalls=reveal(standby.shortfalls),
+            notes=reveal(standby.notes),
+            why_unknown=join_output(standby.why_unknown, standby.output),
+        )
         for standby in view.standbys
     ]
     return replace(view, standbys=standbys)

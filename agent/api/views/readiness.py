@@ -141,6 +141,7 @@ def _standby_view(
         node=node,
         ready=False if shortfalls else True if check.compared_with else None,
         why_unknown=check.why_not,
+        output=check.output,
         compared_with=check.compared_with or None,
         looked_time=check.time,
         unproved=check.unproved,

@@ -88,7 +88,8 @@ def bar_chart(steps: Sequence[TimelineStep], total_ms: int, *, width: int, bar: 
 
 
 def _row(step: TimelineStep, chart_width: int, span_ms: int, bar: str) -> tuple[Cell, ...]:
-    start = min(chart_width - 1, step.start_ms * chart_width // span_ms)
+    # In a plan, a step that is already running has begun before the chart.
+    start = min(chart_width - 1, max(0, step.start_ms) * chart_width // span_ms)
     length = min(chart_width - start, max(1, round(step.length_ms * chart_width / span_ms)))
     succeeded = step.outcome == "ok"
     chart = (" " * start + bar * length).ljust(chart_width)

@@ -36,6 +36,7 @@ from agent.services.pools.cpu_usage import CpuSampler
 from agent.services.pools.hooks import HookRunner, RunProgram
 from agent.services.pools.messages import MAINTAIN, ORDER, POLL, REPORT, SHOW, Assignment, WorkerReport
 from agent.system.conditions import limit_for_peers
+from agent.system.log import mark_output
 
 REPORTS_PER_DEAD_AFTER = 2  # The number of reports per `dead_after` period.
 MIB = 1 << 20
@@ -376,9 +377,8 @@ class PoolWorker:
         )
         if not result.accepted:
             self._config_activated_at = previous
-            _log.warning(
-                "Cannot activate the configuration from the pool planner on this worker: %s", result.text
-            )
+            problem = "Cannot activate the configuration from the pool planner on this worker:"
+            _log.warning("%s", mark_output(problem, result.text))  # The reason may quote a check.
 
 
 def instance_state(hierarchy: LocalHierarchy) -> InstanceState:

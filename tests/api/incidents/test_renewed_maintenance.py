@@ -33,6 +33,7 @@ def test_renewals_page_each_destination_once(pager: Pager, stop: str) -> None:
         status = (await cluster["c"].kage("status")).stdout
         assert "the maintenance was renewed" in status
         assert all("kage maintenance off app" in text for text in (alarm.text, page.left, status))
+        assert "Make sure that the work on app is complete" in page.left
         if stop == "stop app-web":
             await kage(cluster, "start app-web")
         await kage(cluster, "maintenance off app")

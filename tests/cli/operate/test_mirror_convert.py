@@ -29,7 +29,7 @@ class FakeKits:
         self.results: dict[str, str | None] = {}
         self.peer_disk = "blank"
         monkeypatch.setattr(
-            agent, "status", lambda: ALONE if TRUST_FIRST_REPLICA in agent.commands else self.status
+            agent, "status", lambda **_: ALONE if TRUST_FIRST_REPLICA in agent.commands else self.status
         )
         monkeypatch.setattr(agent, "_kit_details", self._details)
         monkeypatch.setattr(polling, "POLL_INTERVAL_S", 0.001)

@@ -26,7 +26,7 @@ class NewDisks:
         self._agent, self._states = agent, {"db-01": first, "db-02": second}
         self.wipe_result = {"state": "done"}
         monkeypatch.setattr(
-            agent, "status", lambda: ALONE if TRUST_FIRST_REPLICA in agent.commands else NOT_CREATED
+            agent, "status", lambda **_: ALONE if TRUST_FIRST_REPLICA in agent.commands else NOT_CREATED
         )
         monkeypatch.setattr(agent, "_kit_details", self._details)
         monkeypatch.setattr(polling, "POLL_INTERVAL_S", 0.001)

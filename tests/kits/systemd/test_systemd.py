@@ -151,6 +151,7 @@ def test_failure_begins_with_first_error_unless_unit_was_killed(status: str, is_
     with pytest.raises(KitError) as raised:
         asyncio.run(resource.restore())
     assert (raised.value.output == "FATAL: no licence") is is_explained
+    assert ("(exit status 1; see" in raised.value.reason) is is_explained
     assert not re.search("licence|shutting down", str(raised.value))
     assert resource.traces().killed == ("" if is_explained else UNIT)
 
