@@ -57,7 +57,9 @@ def find_output(value: Any) -> str:
 def drop_output(value: Any) -> Any:
     """Return a phrase or a decoded JSON document without the output that it carries at any depth."""
     if isinstance(value, dict):
-        return {key: drop_output(item) for key, item in value.items() if key != OUTPUT}
+        # A report also has maps by the name of a node or a resource, which may be "output".
+        kept = (pair for pair in value.items() if pair[0] != OUTPUT or not isinstance(pair[1], str))
+        return {key: drop_output(item) for key, item in kept}
     return [drop_output(item) for item in value] if isinstance(value, list | tuple) else value
 
 

@@ -24,6 +24,11 @@ def test_output_is_found_and_dropped_at_any_depth() -> None:
     assert in_english(drop_output(nested)) == in_english(nested)
 
 
+def test_node_with_the_name_of_the_field_is_kept() -> None:
+    report = {"nodes": {"output": {"state": "OSF", "output": "hunter2"}}}
+    assert drop_output(report) == {"nodes": {"output": {"state": "OSF"}}}
+
+
 def test_plain_text_carries_output() -> None:
     assert with_output("it failed", "") == "it failed"
     assert in_english(reveal_output(with_output("it failed", "no disk"))) == "it failed: no disk"
