@@ -11,13 +11,14 @@ from dataclasses import replace
 from agent.core.effects import Notice
 from agent.core.output import drop_output, find_output, join_output, reveal_output
 from agent.i18n import texts
-from agent.system.guest_view import filter_notice
+from agent.system.guest_view import filter_event
 
 
 def disclose_notice(notice: Notice, *, separates_output: bool, with_output: bool) -> Notice:
     """Return a logged notice with the output in its sentences, or with no output at all."""
     if not (with_output or separates_output):
-        return filter_notice(replace(notice, phrase=drop_output(notice.phrase)))
+        phrase, text = filter_event(drop_output(notice.phrase))
+        return replace(notice, phrase=phrase, text=text)
     if not (output := find_output(notice.phrase)):
         return notice
     if not with_output:

@@ -13,14 +13,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Set as AbstractSet
-from dataclasses import replace
 from typing import Any
 
 import msgspec
 
 from agent import i18n
-from agent.core.effects import Notice
 from agent.core.output import OUTPUT
+from agent.core.phrases import Phrase
 from agent.decoding import decode_json
 
 HIDDEN = "(hidden from guests)"
@@ -56,10 +55,10 @@ def filter_report(body: bytes) -> bytes:
     return msgspec.json.encode(_filter(report, "", _public_texts(report)))
 
 
-def filter_notice(notice: Notice) -> Notice:
-    """Return a notice as a guest may see it."""
-    phrase = _filter_phrase(notice.phrase, "")
-    return replace(notice, phrase=phrase, text=i18n.texts().render(phrase, HIDDEN) if phrase else HIDDEN)
+def filter_event(phrase: Phrase | None) -> tuple[Phrase | None, str]:
+    """Return the phrase of an event as a guest may see it, and the English text of the result."""
+    shown = _filter_phrase(phrase, "")
+    return shown, i18n.texts().render(shown, HIDDEN) if shown else HIDDEN
 
 
 def filter_journal(entry: Any) -> Any:
@@ -104,8 +103,7 @@ def _filter(value: Any, field: str, public: AbstractSet[str]) -> Any:
         }
     shown = {key: _filter(item, key, public) for key, item in value.items()}
     if isinstance(value.get("phrase"), dict) and isinstance(value.get("text"), str):
-        phrase = _filter_phrase(value["phrase"], "")
-        shown |= {"phrase": phrase, "text": i18n.texts().render(phrase, HIDDEN)}
+        shown["phrase"], shown["text"] = filter_event(value["phrase"])
     return shown
 
 

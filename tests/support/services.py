@@ -17,6 +17,7 @@ from agent.runtime.context import Emit, ServiceContext
 from agent.runtime.view import ClusterView
 from agent.system.clock import Clock
 from agent.system.conditions import Conditions
+from recovery_kits.haproxy.kit import HaproxyKit
 from tests.simulated.world import World
 
 
@@ -57,7 +58,7 @@ def make_conditions(emit: Emit = lambda _kind, _severity, _text: None) -> Condit
 def make_kit_conditions(record: Callable[[str, str], object]) -> ResourceConditions:
     """Return a kit's conditions, which pass the kind and the text of each event to `record`."""
     table = Conditions(lambda notice: record(notice.kind.value, notice.text))
-    return ResourceConditions(table, HierarchyId("web"), Tag("lb"))
+    return ResourceConditions(table, HierarchyId("web"), Tag("lb"), HaproxyKit)
 
 
 def make_context(me: str, config: Config | None = None, **fields: Any) -> ServiceContext:

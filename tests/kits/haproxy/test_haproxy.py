@@ -28,6 +28,7 @@ from tests.kits.haproxy.clients import (
     serving,
 )
 from tests.kits.haproxy.conftest import FakeBackend
+from tests.support.output import raises_with_output
 
 pytestmark = pytest.mark.exhaustive
 
@@ -74,7 +75,7 @@ def test_balancer_serves_only_in_service_and_reconfigures_without_errors(
                 kit(balance="round-robin").attend(),
                 lambda: "roundrobin" in admin_command(orders, "show stat"),
             )
-            with pytest.raises(KitError, match="HAProxy rejected its configuration: "):
+            with raises_with_output(KitError, "regex|expression", match="HAProxy rejected its configuration"):
                 await run_until(kit(check_expect="(").attend(), lambda: False)
 
             first = {"name": members[0].at}

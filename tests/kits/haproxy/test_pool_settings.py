@@ -16,6 +16,7 @@ from agent.config.schema.balancer_pools import Pool, PoolTable
 from agent.config.schema.request_classes import ClassTable, RequestClass
 from agent.config.toml.host_port import HostPort
 from agent.core.ids import NodeId, Tag
+from agent.core.output import join_output
 from agent.executor.preflight import with_location
 from recovery_kits.contract import Tools
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
@@ -252,5 +253,5 @@ def test_validation_names_the_line_of_a_bad_value(
     (finding,) = asyncio.run(HaproxyKit(config.resources[tag].parameters[node], tools).validate())
     line = WEB.splitlines().index(table) + 1 + offset
     assert with_location(config, node, tag, finding).problem.startswith(f"cluster.toml:{line}: ")
-    assert problem in finding.problem
+    assert problem in join_output(finding.problem, finding.output)
     assert not finding.note

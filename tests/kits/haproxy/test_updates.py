@@ -289,7 +289,7 @@ def test_ca_bundle_saved_on_windows_is_read_completely(balancer: Balancer, encod
 def test_ca_file_without_certificate_is_rejected_by_name(balancer: Balancer) -> None:
     (file := balancer.tools.site.runtime_dir / "authority.der").write_bytes(b"0\x82\x03\r\n\xff")
     (finding,) = asyncio.run(balancer.configure("127.0.7.1:1", tls_authority=file).validate())
-    assert str(file) in finding.problem
+    assert str(file) in finding.output
 
 
 def test_certificates_change_without_reload_and_survive_reboot(balancer: Balancer, members: Members) -> None:
