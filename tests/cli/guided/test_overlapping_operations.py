@@ -24,6 +24,8 @@ from agent.cli.guided.restore.procedure import Restore
 from agent.cli.guided.unprotect.claims import Claims
 from agent.cli.guided.unprotect.service import Planner
 from agent.cli.guided.unprotect.withdrawal import Withdrawal
+from agent.core.policy import maintenance_renewal
+from agent.core.protocol_version import CURRENT_VERSION
 from agent.runtime.operations.gate import OperationGate
 from agent.system.operation_record import move_journal_path
 from tests.cli.guided.virtual_application import UNIT, VirtualApplication
@@ -210,6 +212,33 @@ def test_units_stay_withheld_after_the_maintenance_has_expired(app, monkeypatch,
             assert (app.second / "log").exists()
             assert not move_journal_path(cluster["a"].state_dir, "app").exists()
         assert_finished(app)
+
+    monkeypatch.setattr(growth, "MAINTENANCE_MS", 20_000)
+    # Only an agent of an earlier release lets the maintenance expire while the units are stopped.
+    monkeypatch.setattr(maintenance_renewal, "RENEWAL_VERSION", CURRENT_VERSION + 1)
+    simulate(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("returns", [False, True])
+def test_interrupted_operation_keeps_its_maintenance_until_it_is_finished(app, monkeypatch, returns):
+    async def scenario(cluster):
+        await prepare(app, cluster, "add-directory")
+        await app.run_until(app.command("add-directory"), *LAST_PASS)
+        await cluster["a"].shut_down()
+        await asyncio.sleep(90)
+        assert cluster["b"].status().hierarchies[0].maintenance.renewed
+        assert not cluster.hosts_running(UNIT)
+        if returns:
+            cluster["a"].boot()
+            await asyncio.sleep(8)
+            await app.must("a", app.command("add-directory"))
+            assert_finished(app)
+        else:
+            del app.acknowledged[app.second]
+            assert "may be empty" in await app.must("b", "recover app --abandon")
+            await app.must("b", "maintenance off app")
+            await cluster.until(lambda: cluster.hosts_running(UNIT) == ["b"])
 
     monkeypatch.setattr(growth, "MAINTENANCE_MS", 20_000)
     simulate(scenario)

@@ -73,8 +73,9 @@ def test_query_error_is_failed_unless_move_would_not_cure_it(database: Database)
 
 def test_restore_fails_if_port_is_taken(database: Database) -> None:
     port = database.listen("localhost,127.0.0.2" if isinstance(database, Postgresql) else "127.0.0.2")
-    with socket.create_server(("127.0.0.2", port)), raises_with_output(KitError, "in use") as raised:
+    with socket.create_server(("127.0.0.2", port)), pytest.raises(KitError) as raised:
         database.restore()
+    assert "in use" in join_output(raised.value.reason, raised.value.output)
     assert not isinstance(raised.value, WorksInPart)
 
 
