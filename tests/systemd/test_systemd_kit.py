@@ -23,6 +23,7 @@ from recovery_kits.systemd.kit import SystemdParameters
 from recovery_kits.testing import tools
 from tests.machines.machine import PROJECT, Machine, wait_until
 from tests.support.capabilities import SYSTEMD, require
+from tests.support.output import raises_with_output
 from tests.systemd.systemd_container import TIMEOUT_S, SystemdContainer
 
 REMAINS = "[Service]\nRemainAfterExit=yes\n"
@@ -251,7 +252,7 @@ def test_stopping_unit_has_failed_only_outside_shutdown(host: Host) -> None:
 
 
 def test_failed_start_shows_last_lines_of_unit(host: Host) -> None:
-    with pytest.raises(KitError, match="no such table"):
+    with raises_with_output(KitError, "no such table"):
         asyncio.run(host.kit("broken.service").restore())
 
 

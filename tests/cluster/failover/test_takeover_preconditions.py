@@ -70,7 +70,7 @@ def test_without_quorum_lost_owner_is_fenced_before_takeover(cluster: Cluster) -
     switch.turn_off("db-01")
     cluster.wait_in_service("db-02")
     evidence = cluster.wait_for_event(mark, "db-02", "peer-fenced", peer="db-01")
-    assert "Status: OFF" in evidence.text
+    assert "the power is off" in evidence.text
     ended, started = cluster.last_pulse_ms("db-01"), cluster.first_restore_ms(mark, "db-02")
     assert ended < evidence.at_ms <= started
 
