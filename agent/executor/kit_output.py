@@ -15,10 +15,16 @@ from agent.core.phrases import Text
 from agent.system.log import mark_output
 from recovery_kits.contract import Check, Finding, Kit, KitError
 
+UNSEPARATED_REMEDY = "follow the advice that the kit gives with the problem"
+
+
+def _separates_output(kind: type[Kit[Any]]) -> bool:
+    return kind.separates_output or kind.__module__.startswith("recovery_kits.")
+
 
 def separate_kit_output(kind: type[Kit[Any]], reason: str, output: str = "") -> tuple[str, str]:
     """Return the reason and the output of a result of the kit class `kind`."""
-    if kind.separates_output or kind.__module__.startswith("recovery_kits."):
+    if _separates_output(kind):
         return reason, output
     return separate_output(join_output(reason, output), None)
 
@@ -30,9 +36,13 @@ def separate_check(kit: Kit[Any], check: Check) -> Check:
 
 
 def separate_finding(kit: Kit[Any], finding: Finding) -> Finding:
-    """Return a kit's finding without output in its problem."""
+    """Return a kit's finding without output in its problem or its remedy."""
+    if _separates_output(type(kit)):
+        return finding
     problem, output = separate_kit_output(type(kit), finding.problem, finding.output)
-    return replace(finding, problem=problem, output=output)
+    if not finding.remedy:
+        return replace(finding, problem=problem, output=output)
+    return replace(finding, problem=problem, remedy=UNSEPARATED_REMEDY, output=f"{output} ({finding.remedy})")
 
 
 def separate_error(kit: Kit[Any], error: BaseException) -> tuple[str, str]:

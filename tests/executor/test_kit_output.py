@@ -56,8 +56,10 @@ async def test_kit_that_separates_output_keeps_its_reason() -> None:
 
 @pytest.mark.usefixtures("unseparated")
 def test_findings_and_events_of_own_kit_are_output_unlike_those_of_built_in_kit() -> None:
-    finding = separate_finding(FakeKit(forever), Finding(PRINTED, "fix it"))
-    assert (finding.problem, finding.output) == ("the kit reports a problem", PRINTED)
+    finding = separate_finding(FakeKit(forever), Finding(PRINTED, "run shopctl --token hunter3"))
+    assert finding.problem == "the kit reports a problem"
+    assert "hunter3" not in finding.remedy
+    assert finding.output == f"{PRINTED} (run shopctl --token hunter3)"
     text = separate_text(FakeKit, PRINTED)
     assert (in_english(text), find_output(text)) == ("the kit reports a problem", PRINTED)
     assert separate_text(IpKit, "the address was added again") == "the address was added again"
