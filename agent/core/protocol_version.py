@@ -48,6 +48,7 @@ from agent.core.messages import (
 
 FIRST_VERSION = 1  # the version of release 0.1.0, whose heartbeats announce none
 CURRENT_VERSION = 8  # the version of this agent; releases 0.2.0 to 0.7.0 have versions 2 to 7
+OLDEST_SUPPORTED_VERSION = 7  # the version of the previous release, the only other one that a cluster may mix
 MAINTENANCE_VERSION = 2  # the first version that supports maintenance
 # The first version that reads an extended lease from the arbiter's record (`authority.extended_lease`).
 EXTENDED_LEASE_VERSION = 2
