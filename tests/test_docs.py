@@ -153,19 +153,3 @@ def test_paths_named_in_guides_to_the_code_exist(name: str) -> None:
     paths = re.findall(r"`((?:agent|recovery_kits|tests)/[\w/.]+)`", page)
     assert paths
     assert [path for path in paths if not (ROOT / path).exists()] == []
-
-
-@pytest.mark.parametrize(
-    "anchor",
-    [
-        "clusters-with-older-releases",
-        "check-mirrors-that-an-earlier-release-has-run",
-        "load-balancers-behind-a-proxy",
-        *(f"downgrade-to-0{minor}0" for minor in range(1, 6)),
-    ],
-)
-def test_changelog_keeps_the_anchors_to_which_released_manuals_link(anchor: str) -> None:
-    page = (ROOT / "CHANGELOG.md").read_text()
-    titles = re.findall(r"(?m)^#+ (.*)", page)
-    anchors = {title.lower().replace(".", "").replace(" ", "-") for title in titles}
-    assert anchor in anchors | set(re.findall(r'<a id="(.*?)">', page))

@@ -113,6 +113,5 @@ def test_invalid_source_date_epoch_is_rejected(tree: Path, monkeypatch: pytest.M
 @pytest.mark.quick
 def test_version_follows_the_last_release_and_each_has_a_changelog_section() -> None:
     assert Version(VERSION) > max(map(Version, VERSIONS.values())), "Raise VERSION in packages/version.py."
-    pages = (ROOT / "CHANGELOG.md").read_text() + (ROOT / "docs/reference/earlier-releases.md").read_text()
-    sections = re.findall(r"(?m)^## (\d\S*)", pages)
+    sections = re.findall(r"(?m)^## (\d\S*)", (ROOT / "CHANGELOG.md").read_text())
     assert sections == [Version(VERSION).base_version, *reversed(VERSIONS.values())]
