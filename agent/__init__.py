@@ -1,9 +1,5 @@
 """Kagemusha: a high-availability cluster agent that keeps services running on a small group of hosts."""
 
-from agent import _moved
-
-_moved.install()
-
 
 def version() -> str:
     """Return the installed version of Kagemusha, or "0+unknown" in a source tree that is not installed.

@@ -19,7 +19,7 @@ PACKAGES = ("agent", "recovery_kits")
 # only from lower layers and from its own group. Groups of one layer are separated by "|".
 LAYERS = {
     "": (
-        "agent agent._moved agent.decoding",
+        "agent agent.decoding",
         "agent.core | agent.i18n",
         "agent.system | agent.plan | agent.pools",
         "recovery_kits.contract recovery_kits.registry recovery_kits.sdk",

@@ -20,13 +20,13 @@ import asyncio, sys
 from pathlib import Path
 from agent.config.load import load
 from agent.core.ids import NodeId
-from agent.executor.factory import KitBox
+from agent.executor.factory import KitFactory
 from agent.runtime.external import ExternalRequests
 from recovery_kits.registry import kits
 
 async def start() -> None:
     config = load(Path(sys.argv[1]), kits())
-    box = KitBox(NodeId("a"), config, Path(sys.argv[2]))
+    box = KitFactory(NodeId("a"), config, Path(sys.argv[2]))
     box.make(config)
     outside = ExternalRequests(NodeId("a"), config, lambda: 0, lambda event: None)
     await box.warm_up()

@@ -137,12 +137,12 @@ def test_signal_during_startup_stops_agent(cluster: Loopback) -> None:
 
 SLOW_TO_LOAD = """
 import sys, time
-from agent.cli import daemon
+from agent import daemon
 from agent.cli.main import main
 def slowly(module, load=daemon.import_module):
     if module == "agent.api.views.facade":
         print("it loads", flush=True)
-        time.sleep(daemon.LET_GO_S + 1)
+        time.sleep(daemon.CLEANUP_TIMEOUT_S + 1)
     return load(module)
 daemon.import_module = slowly
 sys.exit(main(sys.argv[1:]))

@@ -61,7 +61,7 @@ def test_dpkg_and_rpm_sort_versions_as_python_does() -> None:
 def test_wheel_contains_only_project_packages_and_examples(built: BuildArtifacts) -> None:
     with zipfile.ZipFile(built.wheel) as wheel:
         names = wheel.namelist()
-    assert "agent/_moved.json" in names
+    assert "agent/i18n/en.json" in names
     assert any(name.endswith("/share/doc/kagemusha/CHANGELOG.md") for name in names)
     tops = {name.split("/")[0].rsplit("-", 1)[0] for name in names}
     assert {each for each in tops if not each.startswith("kagemusha")} == {"agent", "recovery_kits"}

@@ -24,7 +24,8 @@ VERSIONS = {
     "298fcbfc": "0.7.0",
 }
 RELEASED = tuple(VERSIONS)
-PREVIOUS_RELEASE = RELEASED[-1]  # The upgrade tests start from this release.
+# A cluster may mix this release with the current code. The earlier ones have recordings of stored data only.
+PREVIOUS_RELEASE = RELEASED[-1]
 FIRST_RELEASE, *LATER_RELEASES = RELEASED  # 0.1.0 has no peer RPC, pools or configuration history.
 _PATHSPECS = (".", ":(exclude)tests")  # A release's code runs with the current `tests.released`.
 

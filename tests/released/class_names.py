@@ -2,25 +2,47 @@
 
 from __future__ import annotations
 
-import json
-import sys
-from functools import cache
-from pathlib import Path
+# The recorded name by current name. Add an entry when you rename a class that occurs in a recording.
+RECORDED_NAMES = {
+    "AddressChecked": "Addressed",
+    "ArbiterState": "ArbitrationLife",
+    "CallLimits": "Limits",
+    "ChallengeEcho": "Echo",
+    "DurableState": "Durable",
+    "ElectionState": "SeatLife",
+    "HierarchyState": "HierarchyLife",
+    "IsolationCheckState": "OutsideLife",
+    "LeaseState": "LeaseLife",
+    "OwnershipState": "OwnershipLife",
+    "PathRecord": "PathLife",
+    "PeerConfigDiverged": "PeerApart",
+    "PeerFenceState": "FenceLife",
+    "PeerState": "PeerLife",
+    "PendingConfirmation": "Confirming",
+    "PendingEcho": "Echo",
+    "PendingKitRequest": "AskedKit",
+    "PendingRelease": "Leaving",
+    "PendingTakeover": "Pending",
+    "PendingVoteReply": "Owed",
+    "QuorumState": "QuorumLife",
+    "ReachabilityReport": "Reach",
+    "RecentSelfFence": "RemedyLife",
+    "RejoinState": "Learning",
+    "RemoveFailure": "Unremoved",
+    "RemovedHierarchy": "Former",
+    "ReplicaReport": "CopyReport",
+    "ResourceRecord": "ResourceLife",
+    "RestartRequested": "BeginningAnew",
+    "RunHistory": "Past",
+    "SelfFenceRecord": "Remedy",
+    "SelfFenceTimersReady": "LifelineReady",
+    "TrustOverride": "Trusting",
+    "UnrecoveredFailure": "Trouble",
+    "VoteState": "Stance",
+    "VoterState": "VoterLife",
+}
 
 
-@cache
 def released_name(cls: type) -> str:
-    """Return the former name of a class if its module still resolves that name, else its current name."""
-    module = sys.modules[cls.__module__]
-    former = (
-        name for name in _released_classes() if name != cls.__name__ and getattr(module, name, None) is cls
-    )
-    return next(former, cls.__name__)
-
-
-@cache
-def _released_classes() -> list[str]:
-    recordings = (json.loads(path.read_text()) for path in Path(__file__).parent.glob("*/modules.json"))
-    return sorted(
-        {name for modules in recordings for module in modules.values() for name in module["classes"]}
-    )
+    """Return the name that the recordings use for a class."""
+    return RECORDED_NAMES.get(cls.__name__, cls.__name__)

@@ -1,8 +1,8 @@
 """Records a release for the compatibility tests: `python -m tests.released.record COMMIT [RECORDER …]`.
 
 Each module of `recorders` runs with that commit's code and writes to the directory tests/released/COMMIT.
-Then add the commit to `VERSIONS` in checkout.py and commit the directory, so that every later version is
-tested against it.
+Then add the commit to `VERSIONS` in checkout.py and commit the directory. Every later version is tested
+against its stored data, and the next release also against its interfaces.
 
 The recorders follow the current code, which test_recorders.py enforces. Record a release before the code
 changes again. A recorder may fail with an older commit, whose existing recordings remain valid.

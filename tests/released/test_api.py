@@ -1,6 +1,4 @@
-"""Tests that the current agent answers each release's API requests, and that `kage` works with a released
-agent.
-"""
+"""Tests that the agent and `kage` each work with their counterpart of the previous release."""
 
 from __future__ import annotations
 
@@ -13,13 +11,10 @@ import pytest
 from agent.api.client import AgentClient
 from tests.api.fake_agent import served
 from tests.released.answers import ASKING, LOOKING, agent_for_commands, agent_for_queries, run, shape
-from tests.released.checkout import RELEASED, recorded
+from tests.released.checkout import PREVIOUS_RELEASE, recorded
 from tests.released.offered import breaking_changes
 
 pytestmark = pytest.mark.slow
-
-HERE = Path(__file__).parent
-released = pytest.mark.parametrize("commit", RELEASED)
 
 
 def response_shape(answer: str) -> Any:
@@ -35,9 +30,8 @@ def not_found(target: str) -> tuple[int, bytes]:
     ).encode()
 
 
-@released
-def test_current_agent_answers_requests_of_released_cli(commit: str, tmp_path: Path) -> None:
-    api, client = recorded(commit, "api.json"), AgentClient(tmp_path / "agent.sock")
+def test_current_agent_answers_requests_of_released_cli(tmp_path: Path) -> None:
+    api, client = recorded(PREVIOUS_RELEASE, "api.json"), AgentClient(tmp_path / "agent.sock")
     for lines, agent in ((LOOKING, agent_for_queries()), (ASKING, agent_for_commands())):
         with served(agent, tmp_path / "agent.sock"):
             for exchange in (each for line in lines for each in api.get(line, ())):
@@ -52,13 +46,12 @@ def test_current_agent_answers_requests_of_released_cli(commit: str, tmp_path: P
                 )
 
 
-@released
 def test_current_cli_understands_responses_of_released_agent(
-    commit: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This combination occurs between the package upgrade and the agent's restart."""
-    printed = recorded(commit, "answers.json")
-    for line, exchanges in recorded(commit, "api.json").items():
+    printed = recorded(PREVIOUS_RELEASE, "answers.json")
+    for line, exchanges in recorded(PREVIOUS_RELEASE, "api.json").items():
         answers = {tuple(each["asks"][:2]): (each["status"], each["answer"].encode()) for each in exchanges}
         monkeypatch.setattr(
             AgentClient,

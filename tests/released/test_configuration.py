@@ -26,6 +26,7 @@ from agent.services.pools.replication import StateReplicator
 from agent.storage.state import Store
 from tests.released.checkout import LATER_RELEASES, recorded
 from tests.released.plain import missing
+from tests.released.recorders.wire import KEY_FILE
 from tests.support.services import Unavailable, make_context, reraise
 
 HERE = Path(__file__).parent
@@ -50,10 +51,10 @@ def single_node(state: Path) -> ServiceContext:
     return make_context("a", state_dir=state, rpc=PeerRpc(Unavailable(), reraise))
 
 
-def test_active_configuration_and_keys_load(commit: str, state: Path) -> None:
+def test_active_configuration_and_keys_load(state: Path) -> None:
     assert losses(active.read_saved_config(state), (state / "accepted.json").read_bytes()) == []
     keys.load(state / active.SAVED_KEYS_FILE).save(state / "copy.key")
-    assert (state / "copy.key").read_text() == recorded(commit, "wire.json")["key_file"]
+    assert (state / "copy.key").read_text() == KEY_FILE
 
 
 def test_configuration_history_loads(state: Path) -> None:

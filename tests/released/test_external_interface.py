@@ -1,6 +1,4 @@
-"""Tests that the current version keeps each release's external interface. A failure names the breaking
-change.
-"""
+"""Tests of the previous release's external interface, and of every release's files and message ids."""
 
 from __future__ import annotations
 
@@ -9,12 +7,10 @@ from typing import Any
 
 import pytest
 
-from agent.cli.parser import build_parser
-from agent.cli.parser.introspection import iter_subcommands
 from agent.config.load import load
 from recovery_kits.registry import kits
 from tests.released.answers import answers
-from tests.released.checkout import LATER_RELEASES, RELEASED, ROOT, recorded
+from tests.released.checkout import LATER_RELEASES, PREVIOUS_RELEASE, RELEASED, ROOT, recorded
 from tests.released.offered import breaking_changes, offered
 from tests.released.plain import missing, plain
 from tests.released.recorders.messages import message_ids
@@ -24,17 +20,6 @@ HERE = Path(__file__).parent
 TLS_DEFAULT_CHANGE = ".tls: False became None"
 # An existing mirror keeps its bitmap. The default of 64 KiB failed on most disks from 2 GiB up.
 CHUNK_DEFAULT_CHANGE = ".bitmap_chunk_kib: 64 became None"
-CORRECTED = {  # Intentional changes that fix wrong defaults of a release.
-    "kage: kage keygen: 5: file: default is gone",  # The default is now the configuration's key_file.
-    "cluster.toml: hierarchy.*.resource.* MirrorParameters: tls: default: False became None",
-    "cluster.toml: hierarchy.*.resource.* MirrorParameters: bitmap_chunk_kib: default: 64 became None",
-    "environment: KAGE_COMMAND is gone",  # It names a Python constant, and was recorded by mistake.
-    *(  # The default of 60 s expired while a database was still recovering.
-        f"kage: kage {verb}: --timeout: default is gone"
-        for verb in ("in-service", "out-of-service", "recover", "confirm", "mirror force")
-    ),
-}
-released = pytest.mark.parametrize("commit", RELEASED)
 
 
 def without_wording(value: Any) -> Any:
@@ -50,34 +35,15 @@ def without_wording(value: Any) -> Any:
 
 
 @pytest.mark.slow
-@released
-def test_external_interface_of_release_has_no_breaking_changes(
-    commit: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_external_interface_of_release_has_no_breaking_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("KAGE_CONFIG", "KAGE_SOCKET", "KAGE_STATE_DIR"):
         monkeypatch.delenv(name, raising=False)
-    assert set(breaking_changes(offered(ROOT), recorded(commit, "offered.json"))) <= CORRECTED
-
-
-@released
-def test_abbreviated_options_of_release_keep_their_meaning(commit: str) -> None:
-    parsers = {f"kage {command.name}": command.parser for command in iter_subcommands(build_parser())}
-    parsers["kage"] = build_parser()
-    changed = []
-    for command, words in recorded(commit, "offered.json")["kage"].items():
-        options, parser = [word for word in words if word.startswith("--")], parsers[command]
-        for option, prefix in ((word, word[:end]) for word in options for end in range(3, len(word))):
-            if sum(other.startswith(prefix) for other in options) == 1:
-                meanings = [match[1] for match in parser._get_option_tuples(prefix)]
-                if meanings != [option] or prefix in parser._option_string_actions:
-                    changed.append(f"{command} {prefix} meant {option}, and now fits {meanings}")
-    assert changed == []
+    assert list(breaking_changes(offered(ROOT), recorded(PREVIOUS_RELEASE, "offered.json"))) == []
 
 
 @pytest.mark.slow
-@released
-def test_json_output_of_every_subcommand_keeps_its_fields(commit: str, tmp_path: Path) -> None:
-    assert list(breaking_changes(dict(answers(tmp_path)), recorded(commit, "answers.json"))) == []
+def test_json_output_of_every_subcommand_keeps_its_fields(tmp_path: Path) -> None:
+    assert list(breaking_changes(dict(answers(tmp_path)), recorded(PREVIOUS_RELEASE, "answers.json"))) == []
 
 
 @pytest.mark.parametrize(
@@ -106,7 +72,7 @@ def test_released_configuration_files_keep_meaning_and_digest(commit: str, name:
 
 @pytest.mark.parametrize("commit", LATER_RELEASES)
 def test_released_message_ids_keep_their_placeholders(commit: str) -> None:
-    """Stored events and older peers still use these ids, and supply only these values."""
+    """Stored events use these ids, and supply only these values."""
     assert missing(message_ids(), recorded(commit, "messages.json")) == []
 
 

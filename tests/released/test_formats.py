@@ -1,4 +1,4 @@
-"""Tests that the releases' documents and peer RPC messages decode without loss and keep their schemas.
+"""Tests that every release's documents, and the previous release's RPC messages, decode without loss.
 
 The tests compare encoded forms, so renaming a class passes and renaming a serialized field fails.
 """
@@ -26,39 +26,20 @@ from agent.reconfig import joint_restart
 from agent.services import what_if
 from agent.services.pools import messages
 from agent.storage.notice_log import decode_notice, encode_notice
-from tests.released.checkout import LATER_RELEASES, recorded
+from tests.released.checkout import LATER_RELEASES, PREVIOUS_RELEASE, recorded
 from tests.released.offered import breaking_changes
 from tests.released.plain import missing
 from tests.released.recorders.formats import FORMATS
 from tests.released.recorders.rpc import methods
 from tests.released.schema import schema
 
-pytestmark = pytest.mark.parametrize("commit", LATER_RELEASES)
-
-
-# The JSON fields that were added to released topics. Releases that lack a field ignore it.
+# The JSON fields that were added to the topics of the previous release, which ignores them.
 ADDED_FIELDS = {
     "diagnoses": {"reason", "output"},
-    "file-manifest": {"survey", "notes", "images"},
-    "file-origins": {"unordered_digest"},
-    "files": {"surveyed", "changes"},
-    "gateway-status": {"idle_s"},
-    "host": {
-        "protocol_version",
-        "places",
-        "host_name",
-        "accounts",
-        "occupied",
-        "free_disks",
-        "is_instance_store",
-    }
-    | {"unit_names", "devices", "runs", "sizes", "running_units", "coverage"},
-    "pool-agree": {"maintenance", "waited_ms"},
-    "pool-order": {"why", "vacate"},
-    "pool-report": {"vacates", "maintenance", "conditions", "command_values", "output"},
-    "pool-show": {"drain", "in_maintenance", "maintenance", "output"},
+    "pool-report": {"output"},
+    "pool-show": {"output"},
     "resource-activity": {"output"},
-    "takeover-needs": {"path", "phrase", "directories"},
+    "takeover-needs": {"directories"},
 }
 ZLIB_HEADER = b"x"  # No JSON document begins with it.
 
@@ -80,10 +61,10 @@ def losses(document: bytes, hint: Any) -> list[str]:
     return missing(json.loads(encoded), json.loads(document))
 
 
-def bodies(commit: str) -> dict[str, bytes]:
+def bodies() -> dict[str, bytes]:
     """Decode the recorded calls, and return their bodies under names such as "tasks response"."""
     found = {}
-    for topic, call in recorded(commit, "rpc.json")["calls"].items():
+    for topic, call in recorded(PREVIOUS_RELEASE, "rpc.json")["calls"].items():
         (_, request), (_, response) = (
             decode_message(bytes.fromhex(call[part])) for part in ("request", "response")
         )
@@ -95,22 +76,24 @@ def bodies(commit: str) -> dict[str, bytes]:
     return found
 
 
+@pytest.mark.parametrize("commit", LATER_RELEASES)
 def test_every_recorded_format_has_a_current_type(commit: str) -> None:
     assert set(recorded(commit, "formats.json")) <= set(FORMATS)
 
 
+@pytest.mark.parametrize("commit", LATER_RELEASES)
 def test_formats_keep_their_schemas_and_decode_without_loss(commit: str) -> None:
     for name, recording in recorded(commit, "formats.json").items():
         assert list(breaking_changes(schema(FORMATS[name]), recording["schema"])) == [], name
         assert losses(recording["sample"].encode(), FORMATS[name]) == [], name
 
 
-def test_rpc_topics_keep_their_names(commit: str) -> None:
-    assert set(recorded(commit, "rpc.json")["calls"]) <= set(methods())
+def test_rpc_topics_keep_their_names() -> None:
+    assert set(recorded(PREVIOUS_RELEASE, "rpc.json")["calls"]) <= set(methods())
 
 
-def test_rpc_methods_reproduce_recorded_bytes(commit: str) -> None:
-    for name, body in bodies(commit).items():
+def test_rpc_methods_reproduce_recorded_bytes() -> None:
+    for name, body in bodies().items():
         topic, part = name.split()
         codec = getattr(methods()[topic], part)
         assert without_additions(topic, codec.encode(codec.decode(body))) == without_additions(topic, body), (
@@ -118,51 +101,51 @@ def test_rpc_methods_reproduce_recorded_bytes(commit: str) -> None:
         )
 
 
-def test_worker_poll_shares_the_topic_of_worker_reports(commit: str) -> None:
-    report = bodies(commit)["pool-report request"]
+def test_worker_poll_shares_the_topic_of_worker_reports() -> None:
+    report = bodies()["pool-report request"]
     assert (messages.POLL.topic, messages.POLL.request.encode(None)) == ("pool-report", b"")
     encoded = messages.POLL.response.encode(messages.POLL.response.decode(report))
     assert without_additions("pool-report", encoded) == without_additions("pool-report", report)
 
 
-def test_json_rpc_bodies_decode_without_loss(commit: str) -> None:
-    for name, body in bodies(commit).items():
+def test_json_rpc_bodies_decode_without_loss() -> None:
+    for name, body in bodies().items():
         if name in FORMATS and name != "state response":
             document = zlib.decompress(body) if body.startswith(ZLIB_HEADER) else body
             assert losses(document, FORMATS[name]) == [], name
 
 
-def test_plan_snapshot_decodes_without_loss(commit: str) -> None:
-    body = bodies(commit)["state response"]
+def test_plan_snapshot_decodes_without_loss() -> None:
+    body = bodies()["state response"]
     snapshot = what_if._decode_snapshot(NodeId("b"), what_if.STATE.response.decode(body))
     decoded = {"at": snapshot.at, "incarnation": snapshot.incarnation, "state": snapshot.state}
     assert missing(json.loads(msgspec.json.encode(decoded)), json.loads(zlib.decompress(body))) == []
 
 
-def test_replicated_notices_decode_without_loss(commit: str) -> None:
-    (notice,) = json.loads(bodies(commit)["events response"])["notices"]
+def test_replicated_notices_decode_without_loss() -> None:
+    (notice,) = json.loads(bodies()["events response"])["notices"]
     decoded = decode_notice(json.dumps(notice).encode())
     assert missing(json.loads(encode_notice(decoded)), notice) == []
 
 
-def test_drill_reports_are_packed_as_in_the_release(commit: str) -> None:
-    reports = zlib.decompress(bodies(commit)["drills response"])
+def test_drill_reports_are_packed_as_in_the_release() -> None:
+    reports = zlib.decompress(bodies()["drills response"])
     assert losses(reports, list[DrillReport]) == []
 
 
-def test_joint_restart_responses_keep_their_bytes(commit: str) -> None:
+def test_joint_restart_responses_keep_their_bytes() -> None:
     current = [joint_restart.NEED.response.encode(need).decode() for need in joint_restart.VoteNeed]
-    assert current == recorded(commit, "rpc.json")["need-vote responses"]
+    assert current == recorded(PREVIOUS_RELEASE, "rpc.json")["need-vote responses"]
 
 
-def test_messages_with_every_field_decode_without_loss(commit: str) -> None:
-    for encoded in map(bytes.fromhex, recorded(commit, "rpc.json")["messages"]):
+def test_messages_with_every_field_decode_without_loss() -> None:
+    for encoded in map(bytes.fromhex, recorded(PREVIOUS_RELEASE, "rpc.json")["messages"]):
         number, message = decode_message(encoded)
         assert not isinstance(message, UnreadableMessage)
         assert missing(*map(msgspec.msgpack.decode, (encode_message(number, message), encoded))) == []
 
 
-def test_heartbeat_with_every_field_decodes_without_loss(commit: str) -> None:
-    encoded = bytes.fromhex(recorded(commit, "rpc.json")["heartbeat"])
+def test_heartbeat_with_every_field_decodes_without_loss() -> None:
+    encoded = bytes.fromhex(recorded(PREVIOUS_RELEASE, "rpc.json")["heartbeat"])
     then, now = map(msgspec.msgpack.decode, (encoded, encode_heartbeat(decode_heartbeat(encoded))))
     assert now[: len(then)] == then

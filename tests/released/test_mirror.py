@@ -6,19 +6,26 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from types import ModuleType
 from uuid import UUID
 
 import pytest
 
 from agent.process.runner import Runner
 from recovery_kits.linux.processes import PYTHON_FLAGS
+from recovery_kits.mirror.certificates import credentials
+from recovery_kits.mirror.convert import disk_writes
+from recovery_kits.mirror.disk import inspect_disk
+from recovery_kits.mirror.nbd.negotiation import negotiate
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.operator_settings import OperatorSettings, Settings
+from recovery_kits.mirror.relay.launcher import RelayLauncher
 from recovery_kits.mirror.replication.unsent import UnsentWrites
 from recovery_kits.mirror.server.export import Export
 from recovery_kits.mirror.server.leg_server import DiskServer
@@ -36,9 +43,17 @@ pytestmark = pytest.mark.slow
 LEG = UUID("5f3d2c1b-0a09-4807-8605-040302010000")
 released = pytest.mark.parametrize("commit", RELEASED)
 NBDKIT_RELEASES = RELEASED[:2]  # The disk servers of 0.1.0 and 0.2.0 run nbdkit.
-# The programs below use the names of 0.2.0. `agent._moved` resolves top-level names for later code,
-# but not keyword arguments, so `run` substitutes these.
+# The programs below use the names of 0.2.0. Every release resolves those in its imports, but not as keywords.
 RENAMED_KEYWORDS = {"limit_s=": "timeout_s=", '"behind":': '"async_directory":'}
+# The current counterpart of each name that the programs import when they run with the current code.
+CURRENT_OBJECTS = {
+    "Relays": RelayLauncher,
+    "Runner": Runner,
+    "credentials": credentials,
+    "disk_writes": disk_writes,
+    "inspect_disk": inspect_disk,
+    "negotiate": negotiate,
+}
 
 SOURCE = """
 import asyncio, sys
@@ -157,11 +172,22 @@ print(found.is_converted)
 """
 
 
+def import_current(statement: re.Match[str]) -> str:
+    """Return an import of the current object under the name that `statement` imports."""
+    name = statement["name"]
+    target = CURRENT_OBJECTS[name]
+    if isinstance(target, ModuleType):
+        return f"import {target.__name__} as {name}"
+    return f"from {target.__module__} import {target.__name__} as {name}"
+
+
 def run(program: str, *arguments: str, commit: str | None) -> str:
     """Run `program` with the code of the release `commit`, or the current code if None. Return its stdout."""
     if commit not in RELEASED[:2]:
         for former, current in RENAMED_KEYWORDS.items():
             program = program.replace(former, current)
+    if commit is None:
+        program = re.sub(r"from (agent|recovery_kits)\S* import (?P<name>\w+)", import_current, program)
     where = {"PYTHONPATH": str(ROOT)} if commit is None else release_environment(commit)
     argv = [sys.executable, "-P", "-c", program, *arguments]
     done = subprocess.run(

@@ -5,12 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-import pytest
-
 from agent.config.additions import find_additions
 from agent.core.effects import Kind
 from agent.core.protocol_version import CURRENT_VERSION
-from tests.released.checkout import LATER_RELEASES, PREVIOUS_RELEASE, recorded
+from tests.released.checkout import PREVIOUS_RELEASE, recorded
 from tests.released.recorders.syntax import syntax
 
 RESOURCE = "hierarchy.*.resource.*"
@@ -64,10 +62,10 @@ def test_no_syntax_requires_a_later_protocol_version_than_this_agent_has() -> No
         )
 
 
-@pytest.mark.parametrize("commit", LATER_RELEASES)
-def test_exactly_the_unreleased_notice_kinds_require_a_newer_agent(commit: str) -> None:
-    kinds, version = {kind.value for kind in Kind}, recorded(commit, "vocabulary.json")["vocabulary"]
-    unreleased = kinds.difference(recorded(commit, "offered.json")["words"]["Kind"].values())
+def test_exactly_the_unreleased_notice_kinds_require_a_newer_agent() -> None:
+    kinds = {kind.value for kind in Kind}
+    version = recorded(PREVIOUS_RELEASE, "vocabulary.json")["vocabulary"]
+    unreleased = kinds.difference(recorded(PREVIOUS_RELEASE, "offered.json")["words"]["Kind"].values())
     guarded = {kind for kind in kinds if required_version("notify.*", {"notices": [kind]}) > version}
     assert guarded == unreleased, (
         "Correct the version in the declaration of the Kind in agent/core/effects.py."

@@ -1,4 +1,4 @@
-"""Tests that every name of the public Python API keeps the signature that it had in each release."""
+"""Tests that every name of the public Python API keeps the signature that it had in the previous release."""
 
 from __future__ import annotations
 
@@ -10,27 +10,28 @@ from pathlib import Path
 import pytest
 
 from agent.aws import AwsError, AwsFault
-from tests.released.checkout import RELEASED, ROOT, recorded
+from agent.core import enums, states
+from tests.released.checkout import PREVIOUS_RELEASE, ROOT, recorded
 from tests.released.offered import breaking_changes
 from tests.released.signatures import describe
 
 pytestmark = pytest.mark.slow
 
 CONFIG = Path(__file__).parent / "files" / "bucket.toml"
-# 7f8967e2 inserted `limits` before these two, so no order satisfies both releases. Their keywords work.
-SUPERSEDED = {
-    "recovery_kits.contract: Tools: parameters: secrets: position: 7 became 8",
-    "recovery_kits.contract: Tools: parameters: log: position: 8 became 9",
-}
 
 
-@pytest.mark.parametrize("commit", RELEASED)
-def test_public_names_keep_their_signatures(commit: str) -> None:
-    recording, current = recorded(commit, "python_api.json"), {}
+def test_public_names_keep_their_signatures() -> None:
+    recording, current = recorded(PREVIOUS_RELEASE, "python_api.json"), {}
     for path, names in recording.items():
         module = import_module(path)
         current[path] = {name: describe(getattr(module, name)) for name in names if hasattr(module, name)}
-    assert [change for change in breaking_changes(current, recording) if change not in SUPERSEDED] == []
+    assert list(breaking_changes(current, recording)) == []
+
+
+def test_core_states_exports_the_public_enums() -> None:
+    """The recording lists only the names that a module defines, and this module defines none."""
+    names = recorded(PREVIOUS_RELEASE, "python_api.json")["agent.core.enums"]
+    assert [name for name in names if getattr(states, name) is not getattr(enums, name)] == []
 
 
 def test_incompatible_signature_changes_are_reported() -> None:
@@ -66,13 +67,13 @@ from recovery_kits.registry import kits
 path = Path(sys.argv[1])
 assert load(path, kits()) == load.load(path, kits()) == function(path, kits())
 assert load(path, kits()) == parse(path.read_text(), path, kits())
-print(load(path=path, kits=kits()).cluster.name, load.MOST_VOTING, load is sys.modules["agent.config.load"])
+print(load(path=path, kits=kits()).cluster.name, load is sys.modules["agent.config.load"])
 """
 
 
 @pytest.mark.parametrize("first", ["", "import agent.config.load", "from agent.config import *"])
 def test_config_load_is_a_function_and_a_module_in_any_import_order(first: str) -> None:
-    assert run(first + USE_EXPORTS) == "garoon 32 True\n"
+    assert run(first + USE_EXPORTS) == "garoon True\n"
 
 
 def test_importing_config_errors_does_not_import_the_loader() -> None:

@@ -1,4 +1,4 @@
-"""Compares the parsers of values with those of 0.5.0, which runs in a child process."""
+"""Compares the parsers of values with those of the previous release, which runs in a child process."""
 
 from __future__ import annotations
 
@@ -15,16 +15,14 @@ from agent.config.forms import Form, FormRequest
 from agent.config.load import parse
 from agent.config.toml.editor import TomlEditor
 from agent.config.toml.exports import normalize_export_option
-from agent.core.protocol_version import DAYS_SINCE
 from recovery_kits.registry import kits
 from tests.config.kit_examples import load_example
 from tests.config.typing_habits import retype
-from tests.released.checkout import release_environment
+from tests.released.checkout import PREVIOUS_RELEASE, release_environment
 from tests.released.verdicts import judge
 
 pytestmark = pytest.mark.slow
 
-RELEASE = "f90a3c59"
 SCRIPT = Path(__file__).parent / "verdicts.py"
 TEXT, NFS = load_example("nfs")
 WINDOW = (*NFS, "recovery_window")
@@ -52,7 +50,7 @@ def judge_in_release(cases):
     result = subprocess.run(
         [sys.executable, "-P", SCRIPT],
         input=json.dumps(cases),
-        env=release_environment(RELEASE),
+        env=release_environment(PREVIOUS_RELEASE),
         stdout=subprocess.PIPE,
         text=True,
         timeout=120,
@@ -72,7 +70,7 @@ def mutate(random, text):
     return text[:position] + random.choice(["", *"019.:/ -dhm,"]) + text[position + random.randrange(2) :]
 
 
-def test_file_that_the_release_accepts_keeps_its_values_and_any_other_needs_a_newer_agent():
+def test_file_that_the_release_accepts_keeps_its_values_and_any_other_is_refused():
     random = Random(0)
     durations = ["1d", "1.5 d", "1d12h", "24h", "1m30s", "0.5 h"]
     durations += [mutate(random, text) for text in durations * 5]
@@ -81,16 +79,7 @@ def test_file_that_the_release_accepts_keeps_its_values_and_any_other_needs_a_ne
     texts = [with_value(WINDOW, text) for text in durations]
     texts += [with_value((*NFS, "exports"), [f"/mnt/DIR1/a {client}"]) for client in clients]
     texts += [with_value(("cluster", "vip"), "127.0.0.1"), TEXT.replace('"eth0"', '"eth0 "')]
-    newer = []
-    for text, released in zip(texts, judge_in_release(texts), strict=True):
-        if released is not None:
-            assert judge(text) == released
-            assert DAYS_SINCE not in parse(text, Path(), kits()).new_syntax.values()
-        elif judge(text) is not None:
-            syntax = parse(text, Path(), kits()).new_syntax
-            assert max(syntax.values()) == DAYS_SINCE
-            newer += syntax
-    assert 'recovery_window = "1d" (= "24h")' in newer
+    assert [judge(text) for text in texts] == judge_in_release(texts)
 
 
 def test_release_reads_what_forms_and_options_write():
@@ -110,18 +99,11 @@ def test_release_reads_what_forms_and_options_write():
     assert judge_in_release(written) == meant
 
 
-def test_option_that_the_release_accepts_keeps_its_meaning_unless_it_cannot_work():
+def test_option_that_the_release_accepts_keeps_its_meaning():
     random = Random(0)
     originals = [[*command.split(), text] for command, texts in OPTIONS.items() for text in texts]
     cases = [*originals, *([*argv[:-1], mutate(random, argv[-1])] for argv in originals * 8)]
     verdicts = judge_in_release(cases)
     assert None not in verdicts[: len(originals)]
     for argv, released in zip(cases, verdicts, strict=True):
-        if released is None or (current := judge(argv)) == released:
-            continue
-        if current is None:  # The release has refused such an export only later.
-            assert argv not in originals
-            assert "--export" in argv
-        else:  # The release has kept a pasted space in a name or a path.
-            assert " " in argv[-1]
-            assert current.replace(" ", "") == released.replace(" ", "")
+        assert released is None or judge(argv) == released, argv

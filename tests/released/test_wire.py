@@ -1,4 +1,4 @@
-"""Tests that the current version decrypts and decodes the heartbeats and peer messages of each release."""
+"""Tests that the current code decrypts and decodes the previous release's heartbeats and peer messages."""
 
 from __future__ import annotations
 
@@ -15,18 +15,17 @@ from agent.comm.codec import decode_heartbeat, decode_message, decode_report
 from agent.comm.keys import Keyring, load
 from agent.comm.wire import FrameDecryptor
 from agent.core.ids import NodeId, PathId
-from tests.released.checkout import RELEASED
+from tests.released.checkout import PREVIOUS_RELEASE
 from tests.released.plain import missing, plain
 
 HERE = Path(__file__).parent
-released = pytest.mark.parametrize("commit", RELEASED)
 
 
 class WireRecording:
-    """The recorded peer traffic (wire.json) of one release."""
+    """The recorded peer traffic (wire.json) of the previous release."""
 
-    def __init__(self, commit: str) -> None:
-        self.data: dict[str, Any] = json.loads((HERE / commit / "wire.json").read_text())
+    def __init__(self) -> None:
+        self.data: dict[str, Any] = json.loads((HERE / PREVIOUS_RELEASE / "wire.json").read_text())
         self.sender, self.receiver = NodeId(self.data["sender"]), NodeId(self.data["receiver"])
         self.path = PathId(self.data["path"])
         self.connection: dict[str, Any] = self.data["connection"]
@@ -63,9 +62,8 @@ def reader(hex_data: str) -> asyncio.StreamReader:
     return stream
 
 
-@released
-def test_released_heartbeats_decrypt_and_decode_without_loss(commit: str, tmp_path: Path) -> None:
-    recorded = WireRecording(commit)
+def test_released_heartbeats_decrypt_and_decode_without_loss(tmp_path: Path) -> None:
+    recorded = WireRecording()
     opener = recorded.opener(tmp_path)
     for heartbeat in recorded.data["heartbeats"]:
         header, body = opener.decrypt_heartbeat(bytes.fromhex(heartbeat["datagram"]), recorded.path)
@@ -75,12 +73,11 @@ def test_released_heartbeats_decrypt_and_decode_without_loss(commit: str, tmp_pa
         assert missing(plain(decode_report(frame)), heartbeat["report"], heartbeat["what"]) == []
 
 
-@released
 def test_current_server_accepts_and_decodes_messages_of_released_client(
-    commit: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Replay the recorded client against the current server, whose responses must match byte for byte."""
-    recorded = WireRecording(commit)
+    recorded = WireRecording()
     connection = recorded.connection
     monkeypatch.setattr(secrets, "token_bytes", lambda _: bytes.fromhex(connection["server_nonce"]))
 
@@ -102,12 +99,11 @@ def test_current_server_accepts_and_decodes_messages_of_released_client(
     assert said.hex() == connection["server_said"]
 
 
-@released
 def test_current_client_completes_handshake_with_released_server(
-    commit: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Replay the recorded server against the current client, whose handshake must match the recorded one."""
-    recorded = WireRecording(commit)
+    recorded = WireRecording()
     connection = recorded.connection
     monkeypatch.setattr(secrets, "token_bytes", lambda _: bytes.fromhex(connection["client_nonce"]))
 

@@ -21,8 +21,6 @@ ROOT = Path(__file__).parents[2]
 BUILD_DIR = ROOT / "build/compiled"
 COPIED_PATHS = (  # The simulator may import nothing else.
     "agent/__init__.py",
-    "agent/_moved.json",
-    "agent/_moved.py",
     "agent/core",
     "agent/decoding.py",
     "agent/i18n",

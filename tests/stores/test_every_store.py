@@ -32,8 +32,7 @@ DAMAGE = {
 }
 # These modules decode a file that is no store of a node, or that needs its own way of reading.
 OTHER_READERS = {
-    "agent/_moved.py",  # This and the next three read files of the installation.
-    "agent/aws/partitions.py",
+    "agent/aws/partitions.py",  # This and the next two read files of the installation.
     "agent/i18n/__init__.py",
     "agent/i18n/field_help.py",
     "agent/cli/guided/inviter.py",  # This and the next read a file only while it is locked.

@@ -18,8 +18,8 @@ pytestmark = pytest.mark.slow
 # The test never reads this program's stderr, as when journald hangs. The program must still finish.
 FLOOD_LOG_PROGRAM = """
 import logging, sys
-from agent.runtime import logs
-logs.begin()
+from agent.system import log
+log.configure()
 for number in range(5_000):
     logging.info("%d %s", number, "x" * 100)
 print("went on")
@@ -73,7 +73,7 @@ def test_process_runs_and_exits_while_stderr_is_blocked() -> None:
 
 
 def test_last_line_is_flushed_at_exit() -> None:
-    program = "import logging; from agent.runtime import logs; logs.begin(); logging.info('the last line')"
+    program = "import logging; from agent.system import log; log.configure(); logging.info('the last line')"
     done = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, timeout=30, check=True
     )

@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+import agent
 from agent.comm.codec import ChallengeEcho, HeartbeatFrame, KnownReport, encode_heartbeat, encode_message
 from agent.comm.rpc import EMPTY, Method
 from agent.core.messages import Command, Forward, Message, Report, RpcRequest, RpcResponse
@@ -23,8 +24,9 @@ from agent.services.connections.flows import FLOWS, Flow, FlowUpdate
 from agent.services.connections.replication import CONNECTIONS, Connection, Update
 from agent.storage.notice_log import LoggedNotice, encode_notice
 from tests.released.recorders.formats import FORMATS, encode_sample
-from tests.released.recorders.modules import ROOT
 from tests.released.samples import filled, samples
+
+ROOT = Path(agent.__file__).parents[1]  # The source tree of the release that is recorded.
 
 
 @cache

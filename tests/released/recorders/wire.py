@@ -47,6 +47,7 @@ from agent.core.messages import (
 from tests.released.plain import plain
 
 KEYS = (bytes(range(32)), bytes(range(32, 64)))
+KEY_FILE = "".join(f"{key.hex()}\n" for key in KEYS)  # Every release writes the keys in this form.
 ME, PEER, THIRD, PATH = NodeId("db-01"), NodeId("db-02"), NodeId("db-03"), PathId("eni-0")
 LIFE = 0x1122334455667788
 NAME = HierarchyId("groupware")
@@ -228,7 +229,7 @@ async def connection() -> dict[str, object]:
 def main(folder: Path) -> None:
     """Write wire.json."""
     recorded = {
-        "key_file": "".join(f"{key.hex()}\n" for key in KEYS),
+        "key_file": KEY_FILE,
         "sender": ME, "receiver": PEER, "path": PATH, "incarnation": LIFE,
         "heartbeats": heartbeats(),
         "connection": asyncio.run(connection()),
