@@ -150,8 +150,7 @@ class _Slot(NamedTuple):
 class Form:
     """The form that a request selects. The methods block, and raise ConfigEditError for a bad request."""
 
-    def __init__(self, request: FormRequest, kits: Kits, proposed: Mapping[str, str] | None = None) -> None:
-        self._proposed = proposed or {}  # The initial values of a new hierarchy's fields.
+    def __init__(self, request: FormRequest, kits: Kits) -> None:
         self._request, self._kits, self._table = request, kits, tuple(request.table)
         self._document, self._outline = _read(request.text)
         self._masked = tomllib.loads(redact_toml(request.text, kits))
@@ -328,12 +327,8 @@ class Form:
                 choices = {"nodes": self._runners, **dict.fromkeys(("after", "waits_for", "avoid"), others)}
                 choices |= dict.fromkeys(("probe_exclude", "probe_include"), tags)
                 for slot in self._slots_of(HierarchyTable, ()):
-                    yield _change(
-                        slot,
-                        choices=choices.get(slot.field.key, slot.field.choices),
-                        value=self._proposed.get(slot.field.key, slot.field.value),
-                        section="" if slot.field.key in self._proposed else slot.field.section,
-                    )
+                    if slot.field.key != "defaults":  # The key has no effect, and stays as the text has it.
+                        yield _change(slot, choices=choices.get(slot.field.key, slot.field.choices))
             case ("hierarchy", name, "resource", tag):
                 yield from self._resource_slots(self._outline.hierarchy[name], tag)
             case _:

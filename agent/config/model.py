@@ -172,10 +172,6 @@ class Config:
     unverified_paths: Mapping[HierarchyId, tuple[Path, ...]] = field(default_factory=dict, kw_only=True)
     # For each hierarchy that restricts the probes of its virtual addresses, "owner" or "off".
     client_probes: Mapping[HierarchyId, str] = field(default_factory=dict, kw_only=True)
-    # The hierarchies with `defaults = "0.6"` or a later value. See docs/reference/compatibility.md.
-    with_new_defaults: frozenset[HierarchyId] = field(default=frozenset(), kw_only=True)
-    # The hierarchies with `defaults = "0.7"` or a later value.
-    with_0_7_defaults: frozenset[HierarchyId] = field(default=frozenset(), kw_only=True)
     backups: Mapping[HierarchyId, BackupTable] = field(default_factory=dict, kw_only=True)  # The schedules.
     # For each hierarchy, the hierarchies that start before it. See `agent.config.resolve.start_order`.
     after: Mapping[HierarchyId, tuple[HierarchyId, ...]] = field(default_factory=dict)

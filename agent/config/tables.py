@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
-from typing import Annotated, Final, Literal
+from typing import Annotated, Literal
 
 from msgspec import Meta
 
@@ -27,11 +27,6 @@ from agent.core.model import Cluster, Confirmation, Heartbeat, Hierarchy, Limits
 from agent.core.protocol_version import DEFAULTS_0_7_VERSION, DEFAULTS_SINCE, RECORDS_SINCE
 
 MAX_KEPT_BACKUPS = 3_000  # Every pass of the schedule lists all of them.
-# The values of a hierarchy's `defaults`, and the protocol version that introduced the key.
-ORIGINAL_DEFAULTS: Final = "0.5"
-RECOMMENDED_DEFAULTS: Final = "0.7"
-# The protocol version that introduced each later value. A value includes what the earlier ones change.
-DEFAULTS_VERSIONS: Final = {"0.6": DEFAULTS_SINCE, RECOMMENDED_DEFAULTS: DEFAULTS_0_7_VERSION}
 
 Preset = Literal["fast", "balanced", "conservative"]
 # The interval is about an eighth of dead_after, so a few dropped heartbeats do not cause a failover.
@@ -428,14 +423,13 @@ class HierarchyTable:
         ),
     ]
     defaults: Annotated[
-        Literal["0.5", "0.6", "0.7"],
+        Literal["0.5", "0.6", "0.7"] | None,
         Meta(
-            description="The release whose default behaviour the hierarchy uses. An upgrade never changes "
-            "it. `0.7` is recommended, and includes what `0.6` changes. For a new hierarchy, `kage protect` "
-            "and the console choose the newest value that every node can read.",
-            extra={"since": DEFAULTS_SINCE, "values_since": {"0.7": DEFAULTS_VERSIONS["0.7"]}},
+            description="This key is accepted, and has no effect. An agent of 0.7.0 still obeys it, so "
+            "leave it as it is while a node runs that release, or may return to it.",
+            extra={"since": DEFAULTS_SINCE, "values_since": {"0.7": DEFAULTS_0_7_VERSION}},
         ),
-    ] = ORIGINAL_DEFAULTS
+    ] = None
     switchback: Annotated[
         Switchback,
         Meta(
@@ -576,12 +570,6 @@ class HierarchyTable:
             extra={"since": 3, "safe": True},
         ),
     ] = ()
-
-
-def new_hierarchy_keys(protocol_version: int) -> dict[str, str]:
-    """Return the keys that every new hierarchy gets in a cluster with this protocol version."""
-    readable = [value for value, since in DEFAULTS_VERSIONS.items() if since <= protocol_version]
-    return {"defaults": readable[-1]} if readable else {}
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -27,7 +27,7 @@ from agent.config.toml.durations import format_duration
 from agent.config.toml.host_port import HostPort
 from agent.core import legacy_text
 from agent.core.enums import Health
-from agent.core.ids import HierarchyId, NodeId, Tag
+from agent.core.ids import NodeId, Tag
 from agent.core.phrases import message
 from agent.executor.adaptive_timeout import MAX_SILENCE_S, AdaptiveTimeout, CheckTimeoutError
 from agent.executor.check_runner import own_finding
@@ -100,7 +100,6 @@ class Probe:
         has_start_timeouts: bool = False,
         through: HostPort | None = None,
         tolerance: Tolerance = Tolerance.NONE,
-        awaits_loading: bool = False,
     ) -> None:
         """Create the probe. With `through`, it sends the same request there, and accepts any certificate."""
         self.settings, self._tools = settings, tools
@@ -114,7 +113,6 @@ class Probe:
         self._disk = BlockingRunner("the disk", timeout_s=_DISK_TIMEOUT_S)
         self._tls: ssl.SSLContext | None = None
         self.tolerance = tolerance
-        self.awaits_loading = awaits_loading  # Whether a start that answers 503 may be prolonged.
         self._others = OtherClients(self._endpoint)
         self.timeout = AdaptiveTimeout(
             self._attempt_within,
@@ -137,7 +135,7 @@ class Probe:
     def may_be_loading(self) -> bool:
         """Return whether a start may wait longer for this check if the application is loading its data."""
         is_unavailable = self.symptom is Symptom.UNAVAILABLE
-        return is_unavailable and self.awaits_loading and self.settings.start_timeout_ms is None
+        return is_unavailable and self.settings.start_timeout_ms is None
 
     async def hangs_beside_answers(self) -> bool:
         """Return whether the last HTTP request has timed out, although the port answers other clients."""
@@ -152,19 +150,8 @@ class Probe:
 
     def is_same_check(self, other: Probe) -> bool:
         """Return whether another probe of this resource has the same configuration."""
-        return (
-            self.settings,
-            self.tracked,
-            self.has_start_timeouts,
-            self.tolerance,
-            self.awaits_loading,
-        ) == (
-            other.settings,
-            other.tracked,
-            other.has_start_timeouts,
-            other.tolerance,
-            other.awaits_loading,
-        )
+        ours = self.settings, self.tracked, self.has_start_timeouts, self.tolerance
+        return ours == (other.settings, other.tracked, other.has_start_timeouts, other.tolerance)
 
     async def run(self) -> Check:
         """Run the check once, and return its result with a reason that names the check's target."""
@@ -293,7 +280,6 @@ def build_probes(config: Config, kits: Mapping[Tag, Kit[Any]]) -> dict[Tag, Prob
             tracked=kit.kind == TRACK_KIT,
             has_start_timeouts=config.resources[tag].has_start_timeouts,
             tolerance=_tolerance_of(config, tag, NodeId(kit.tools.node)),
-            awaits_loading=_is_in_hierarchies(config, tag, config.with_0_7_defaults),
         )
         for tag, kit in kits.items()
         if (checks := config.resources[tag].health_checks)
@@ -301,15 +287,7 @@ def build_probes(config: Config, kits: Mapping[Tag, Kit[Any]]) -> dict[Tag, Prob
 
 
 def _tolerance_of(config: Config, tag: Tag, node: NodeId) -> Tolerance:
-    if node not in config.resources[tag].adaptive_checks:
-        return Tolerance.NONE
-    has_new_defaults = _is_in_hierarchies(config, tag, config.with_new_defaults)
-    return Tolerance.BUSY_PORT if has_new_defaults else Tolerance.LATE_ANSWERS
-
-
-def _is_in_hierarchies(config: Config, tag: Tag, names: Collection[HierarchyId]) -> bool:
-    specs = (spec for spec in config.cluster.hierarchies if spec.name in names)
-    return any(resource.tag == tag for spec in specs for resource in spec.resources)
+    return Tolerance.BUSY_PORT if node in config.resources[tag].adaptive_checks else Tolerance.NONE
 
 
 def address_findings(

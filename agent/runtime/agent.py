@@ -383,8 +383,6 @@ class Agent:
             check_ports=lambda owner, name: self._blocked_ports.check(owner, name),  # noqa: PLW0108 (created later)
             aws=lambda: self.config.aws,
             host_checks=[self.store_check.check, self.operations.check_unread],
-            has_new_defaults=lambda name: name in self.config.with_new_defaults,
-            has_0_7_defaults=lambda name: name in self.config.with_0_7_defaults,
         )
 
     async def run(self, dependents: Iterable[asyncio.Task[None]] = ()) -> None:

@@ -39,7 +39,6 @@ class ApplicationFiles:
         may_differ: Callable[[HierarchyId], Sequence[Path]],
         uses: Callable[[HierarchyId], Sequence[Path]],
         check_soon: Callable[[HierarchyId], None],  # requests a new comparison after a change of the files
-        has_0_7_defaults: Callable[[HierarchyId], bool] = lambda _: False,
     ) -> None:
         self._kits = kits
         self.run_command = run
@@ -57,7 +56,6 @@ class ApplicationFiles:
             unverified_paths=unverified_paths,
             may_differ=may_differ,
             uses=uses,
-            has_0_7_defaults=has_0_7_defaults,
         )
         self.history = FileHistory(node, rpc, self.needs.scope, state_dir)
         self.needs.list_agreed = self.history.list_agreed

@@ -20,7 +20,6 @@ from agent.comm.comm import Comm
 from agent.comm.rpc import Method, PeerUnavailableError, json_of
 from agent.core.ids import HierarchyId, NodeId, PathId
 from agent.core.phrases import message
-from agent.core.protocol_version import PORT_CHECK_VERSION
 from agent.executor.check_runner import own_finding
 from agent.executor.port_checks import PortState
 from agent.runtime.client_paths.monitor import UNVERIFIED, ClientPathMonitor
@@ -66,11 +65,11 @@ class BlockedPorts:
     async def check(self, owner: NodeId, name: HierarchyId) -> list[tuple[str, Finding]]:
         """Return a finding for each port that is blocked on this standby, with its subject."""
         context = self._context
-        if name not in context.config.with_0_7_defaults or not self._list_ports(name, owner):
+        if not self._list_ports(name, owner):
             return []
         paths = self._comm.path_stats().get(owner, ())
         path = next((path for path in paths if self._comm.last_heartbeat_at(owner, path.name)), None)
-        if path is None or context.cluster.protocol_version(owner) < PORT_CHECK_VERSION:
+        if path is None:
             return []
         try:
             filtered = await context.rpc.call(owner, PROBE_PORTS, PortRequest(name, context.me, path.name))

@@ -16,7 +16,6 @@ import os
 import pwd
 from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import UTC, datetime
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
@@ -39,7 +38,6 @@ _MAX_CHAIN_LENGTH = 5  # A file with more certificates is a trust store.
 _TIMEOUT_S = 3.0
 _MAX_DISK_CALLS = 4
 _EMPTY = "an empty directory"
-_READ_FILE_PREFIXES = (file_rules.CONTENTS, file_rules.VALID_UNTIL)
 
 T = TypeVar("T")
 
@@ -61,17 +59,6 @@ class HostFacts:
             except (CommandFailed, OSError):
                 continue
         return values
-
-    async def to_legacy(self, values: Mapping[Same, str]) -> dict[Same, str]:
-        """Return `fingerprints` as releases up to 0.6.0 compute them, omitting files that cannot be read."""
-        converted = dict(values)
-        for item, value in values.items():
-            if item.kind in {"file", "program"} and value.startswith(_READ_FILE_PREFIXES):
-                try:
-                    converted[item] = await self._in_thread(partial(_legacy_fingerprint, item.name, value))
-                except OSError:
-                    del converted[item]
-        return converted
 
     async def tree_fingerprints(self, entries: Iterable[Path], scope: Scope) -> dict[str, str]:
         """Return the fingerprint of each file and link that `entries` select. May raise OSError."""
@@ -169,10 +156,6 @@ def differing_paths(item: Same, ours: str, theirs: str) -> list[str]:
 
 def _file_fingerprint(path: str, scope: Scope = NO_EXCLUSIONS) -> str:
     return file_rules.named_fingerprint(_read(path, scope, [Detail.SHARED_DIGEST], follow_links=True))
-
-
-def _legacy_fingerprint(path: str, fingerprint: str) -> str:
-    return file_rules.legacy_fingerprint(_read(path, follow_links=True), fingerprint)
 
 
 def days_left(path: Path) -> int | None:

@@ -25,7 +25,6 @@ from agent.core.enums import PeerStanding
 from agent.core.ids import NodeId
 from agent.core.node import Node
 from agent.core.phrases import Phrase, map_values
-from agent.core.protocol_version import TAKEOVER_NEEDS_VERSION
 from agent.system.service_view import ServiceView
 
 MAX_PROBLEMS, MAX_PROBLEM_CHARS = 3, 300  # The limits for each hierarchy. `kage ready` shows everything.
@@ -111,7 +110,6 @@ class KnownShortfalls:
             name: peer.incarnation
             for name, peer in state.peers.items()
             if peer.standing is PeerStanding.ALIVE
-            and peer.vocabulary >= TAKEOVER_NEEDS_VERSION
             and self._delivered.get(name) != (peer.incarnation, self._by_node[state.me])
         }
 

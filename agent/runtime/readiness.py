@@ -35,22 +35,13 @@ from agent.core.node import Node
 from agent.core.phrases import Phrase, message
 from agent.core.policy import reachability
 from agent.core.policy.vote_count import arbiter_errors
-from agent.core.protocol_version import TAKEOVER_NEEDS_VERSION
 from agent.executor.check_runner import MAX_CHECK_S, check_timeout_s, own_finding, run_check
 from agent.executor.preflight import unavailable_parts, unproved_access, validation_findings
 from agent.executor.probe import Probe
 from agent.executor.takeover import Expectations, TakeoverVerifier
 from agent.i18n import in_english
 from agent.runtime.application_files import ApplicationFiles
-from agent.runtime.comparison.needs import (
-    COMPARE,
-    GET_FINGERPRINTS,
-    GET_NEEDS,
-    Kits,
-    OwnerNeeds,
-    doubt,
-    extended_lease_ms,
-)
+from agent.runtime.comparison.needs import COMPARE, GET_NEEDS, Kits, OwnerNeeds, doubt
 from agent.runtime.comparison.selinux import SELINUX
 from agent.runtime.fingerprint import days_left
 from agent.runtime.known_shortfalls import KnownShortfalls
@@ -63,7 +54,7 @@ from agent.system.blocking import DiskRunner
 from agent.system.free_space import NEARLY_FULL_BYTES, NEARLY_FULL_FRACTION, measure_space
 from agent.system.readiness_checks import Alarm, CheckId, effect_of
 from agent.system.service_view import ServiceView
-from recovery_kits.contract import Finding, Part, Run, VerifiesTakeover
+from recovery_kits.contract import Finding, Part, Run
 
 POLL_INTERVAL_S = 1.0
 REQUEST_INTERVAL_S = 1.0  # the minimum time between the starts of two requested checks
@@ -95,7 +86,7 @@ class StandbyCheck(msgspec.Struct, frozen=True, omit_defaults=True):
     unproved: list[str] = msgspec.field(default_factory=list)  # the permissions that no dry run has proved
     notes: list[str] = msgspec.field(default_factory=list)  # the differences that do not affect readiness
     service: ServiceView | None = None
-    noted: list[Shortfall] = msgspec.field(default_factory=list)  # `notes` with their IDs, since 0.6.0
+    noted: list[Shortfall] = msgspec.field(default_factory=list)  # `notes` with their IDs
     output: str = ""  # the output that explains `why_not`
 
 
@@ -134,14 +125,10 @@ class Readiness:
         feed: Callable[[ReadinessChecked], None] = lambda _event: None,
         config_digest: Callable[[], str] = str,
         host_checks: Sequence[Callable[[], Awaitable[list[Shortfall]]]] = (),  # apply to all hierarchies
-        has_new_defaults: Callable[[HierarchyId], bool] = lambda _name: False,
-        has_0_7_defaults: Callable[[HierarchyId], bool] = lambda _name: False,
         # Given a hierarchy's owner and its name, returns the problems with the service's ports.
         check_ports: Callable[[NodeId, HierarchyId], Awaitable[list[tuple[str, Finding]]]] | None = None,
     ) -> None:
         self._check_ports = check_ports
-        self._has_new_defaults = has_new_defaults
-        self._has_0_7_defaults = has_0_7_defaults
         self._node, self._kits, self._files, self._probes = node, kits, files, probes
         self._rpc, self._state_dir, self._check_addresses = rpc, state_dir, check_addresses
         self._fence_checks, self._aws, self._redact = fence_checks, aws, redact
@@ -167,7 +154,6 @@ class Readiness:
             may_differ=may_differ,
             uses=uses,
             check_soon=self.check_soon,
-            has_0_7_defaults=has_0_7_defaults,
         )
         self.needs = application.needs
         self.differences = application.differences
@@ -230,16 +216,7 @@ class Readiness:
 
     async def check_peer(self, node: NodeId) -> list[StandbyCheck]:
         """Return the results of a peer's readiness checks, or raise PeerUnavailableError."""
-        results = await self._rpc.call(node, CHECK_READINESS, None)
-        if note := await self.needs.selinux.describe_earlier_release(node):
-            for result in results:
-                result.notes.append(note)
-        return [
-            msgspec.structs.replace(result, compared_with="", why_not=_describe_earlier_release(node))
-            if result.compared_with and self._lacks_verification(node, result.hierarchy)
-            else result
-            for result in results
-        ]
+        return await self._rpc.call(node, CHECK_READINESS, None)
 
     def check_soon(self, name: HierarchyId | None = None) -> None:
         """Discard the cached result and the schedule of one or all hierarchies, as the host has changed."""
@@ -325,16 +302,6 @@ class Readiness:
         found = await run_check(check_levels, check_timeout_s(self._aws()), self._aws())
         return [to_shortfall(FENCING, finding, CheckId.FENCING, self._redact) for finding in found]
 
-    def _lacks_verification(self, peer: NodeId, name: str) -> bool:
-        """Return whether the hierarchy may have needs that the peer's release does not know about."""
-        kits = self._kits()
-        return self._is_earlier_release(peer) and any(
-            tag not in kits or isinstance(kits[tag], VerifiesTakeover) for tag in self.needs.tags(name)
-        )
-
-    def _is_earlier_release(self, peer: NodeId) -> bool:
-        return self._node.state.peers[peer].vocabulary < TAKEOVER_NEEDS_VERSION
-
     async def _check_hierarchy(
         self, node: Node, spec: Hierarchy, owner: NodeId | None, *, is_requested: bool = True
     ) -> tuple[StandbyCheck, bool]:
@@ -375,13 +342,7 @@ class Readiness:
             found += [(COMPARE, finding) for finding in expiring]
         except OSError as error:
             found.append(("disk", doubt(f"cannot check free space and certificates: {error.strerror}")))
-        findings = sort_findings(
-            (pair for pair in validated if not pair[1].note),
-            found,
-            has_new_defaults=self._has_new_defaults(spec.name),
-            has_0_7_defaults=self._has_0_7_defaults(spec.name),
-            redact=self._redact,
-        )
+        findings = sort_findings((pair for pair in validated if not pair[1].note), found, redact=self._redact)
         shortfalls = [*findings.problems, *full_disks]
         if spec.name in node.context.machines:  # The configuration may have changed during the check.
             shortfalls += _connectivity_shortfalls(node, spec.name, owner)
@@ -414,7 +375,7 @@ class Readiness:
         if owner is None:
             return [("", doubt("the hierarchy has no owner to compare this standby with"))], None
         try:
-            needs = await self._fetch_needs(owner, name)
+            needs = await self._rpc.call(owner, GET_NEEDS, name)
         except PeerUnavailableError as error:
             return [("", doubt(f"cannot compare this standby with {owner}: {error}"))], None
         kits = self._kits()
@@ -430,24 +391,12 @@ class Readiness:
         found += await self.differences.compare(owner, name, needs, arriving)
         found += await self.needs.compare_links(needs, owner)
         of_selinux = await self.needs.selinux.compare(
-            owner,
-            name,
-            needs.selinux,
-            scope=self.needs.scope(name),
-            has_new_defaults=self._has_new_defaults(name),
+            owner, name, needs.selinux, scope=self.needs.scope(name)
         )
         found += [(SELINUX, finding) for finding in of_selinux]
-        if self._lacks_verification(owner, name):
-            found.append(("", doubt(_describe_earlier_release(owner))))
         if needs.extended_lease_ms:
             found.append((DELAY, _delay(owner, needs.extended_lease_ms)))
         return found, needs
-
-    async def _fetch_needs(self, owner: NodeId, name: HierarchyId) -> OwnerNeeds:
-        if not self._is_earlier_release(owner):
-            return await self._rpc.call(owner, GET_NEEDS, name)
-        fingerprints = await self._rpc.call(owner, GET_FINGERPRINTS, name)
-        return OwnerNeeds(fingerprints, {}, extended_lease_ms(self._node, name))
 
     async def _handle_check_request(self, _request: None) -> list[StandbyCheck]:
         """Handle a peer's request to run the readiness checks, which it makes on behalf of an operator."""
@@ -496,10 +445,6 @@ def _delay(owner: NodeId, lease_ms: int) -> Finding:
         "wait a few seconds; the lease is shortened once the owner has a majority without the arbiter",
         code=CheckId.LEASE,
     )
-
-
-def _describe_earlier_release(node: NodeId) -> str:
-    return f"{node} runs a release before 0.3.0, which cannot verify databases and images; upgrade it"
 
 
 def _own_shortfall(check: CheckId, about: str, problem: Phrase, remedy: str) -> Shortfall:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from agent.core.phrases import map_values
 from agent.executor.check_runner import without_repeats
 from agent.runtime.readiness_records import Shortfall
-from agent.system.readiness_checks import CHECKS, KIT_CODES, SETTINGS_DIFFER, CheckId, Effect
+from agent.system.readiness_checks import CHECKS, KIT_CODES, SETTINGS_DIFFER, CheckId
 from recovery_kits.contract import Finding
 
 
@@ -46,21 +46,15 @@ def sort_findings(
     validated: Iterable[tuple[str, Finding]],
     others: Iterable[tuple[str, Finding]],
     *,
-    has_new_defaults: bool,
     redact: Callable[[str], str],
-    has_0_7_defaults: bool = False,
 ) -> SortedFindings:
     """Sort the findings of the kits' validation, and the agent's own, which may have an ID as their code."""
-
-    def find_effect(check: CheckId) -> Effect:
-        return CHECKS[check].effect_for(has_new_defaults=has_new_defaults, has_0_7_defaults=has_0_7_defaults)
-
     of_kits = list(validated)
     result = SortedFindings()
     found = [*of_kits, *others]
     # A note about a file must not hide a problem with it.
     unique = without_repeats(
-        (about, finding if find_effect(_identify(finding)).is_problem else replace(finding, path=""))
+        (about, finding if CHECKS[_identify(finding)].effect.is_problem else replace(finding, path=""))
         for about, finding in found
     )
     for about, finding in unique:
@@ -69,9 +63,8 @@ def sort_findings(
             result.doubt_output = result.doubt_output or redact(finding.output)
             continue
         check = identify_kit_finding(finding) if (about, finding) in of_kits else _identify(finding)
-        effect = find_effect(check)
         shortfall = to_shortfall(about, finding, check, redact)
-        (result.problems if effect.is_problem else result.notes).append(shortfall)
+        (result.problems if CHECKS[check].effect.is_problem else result.notes).append(shortfall)
     result.notes.sort(key=lambda note: (not _is_prominent(note), note.problem))
     return result
 
@@ -89,4 +82,4 @@ def _identify(finding: Finding) -> CheckId:
 
 
 def _is_prominent(note: Shortfall) -> bool:
-    return CHECKS[CheckId(note.check)].effect_for(has_new_defaults=False).is_prominent
+    return CHECKS[CheckId(note.check)].effect.is_prominent

@@ -40,7 +40,7 @@ class Shortfall(msgspec.Struct, frozen=True, omit_defaults=True):
     remedy: str
     phrase: Phrase | None = None  # the translatable form of `problem`; a kit's findings have none
     code: str = ""  # the finding's code
-    check: str = ""  # the `CheckId`; a release before 0.6.0 sets none
+    check: str = ""  # the `CheckId`; a release before 0.6.0 has stored none
     output: str | None = None  # the output that explains a kit's `problem`; 0.7.0 stores none
 
 

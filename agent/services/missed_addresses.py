@@ -3,7 +3,7 @@
 While the host's listeners stay the same, a poll only reads them from the kernel, and runs no program.
 
 Invariants:
-- The warning restarts and moves nothing. It lowers the health state only with the defaults of 0.7.0.
+- The warning restarts and moves nothing. It lowers the health state unless clients have another entry point.
 - An inspection that fails, or that meets a unit which is still starting, neither raises nor ends the warning.
 """
 
@@ -99,16 +99,13 @@ class MissedAddressMonitor:
         """Report whether each hierarchy whose clients need a virtual IP address listens at any of them."""
         misses = defaultdict[HierarchyId, set[bool | None]](set)
         for target in targets:
-            if not self._is_advisory(target):
+            if not target.has_other_entry:
                 misses[target.hierarchy].add(self._is_missed.get(target))
         for name, found in misses.items():
             if self._context.cluster.owner_of(name) == self._context.me and (
                 False in found or found == {True}
             ):
                 self._service.record_listening(name, is_listening=False in found)
-
-    def _is_advisory(self, target: _Target) -> bool:
-        return target.has_other_entry or target.hierarchy not in self._context.config.with_0_7_defaults
 
     def _list_targets(self) -> Iterator[tuple[_Target, bool]]:
         """Yield each address of a local hierarchy, and whether all of that hierarchy is in service."""
@@ -164,7 +161,7 @@ class MissedAddressMonitor:
             text = message("address-missed-ended", name=name, address=target.address)
             context.conditions.clear(Kind.ADDRESS_MISSED, target.subject, text)
         elif result.misses >= CONFIRMATIONS and context.cluster.owner_of(name) == context.me:
-            is_advisory = self._is_advisory(target)
+            is_advisory = target.has_other_entry
             context.conditions.set(
                 Kind.ADDRESS_MISSED,
                 target.subject,

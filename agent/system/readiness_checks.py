@@ -5,7 +5,6 @@ from `CHECKS`, and the reference page is generated from it.
 
 Invariants:
 - No finding prevents a failover, or causes a move.
-- A finding of an agent before 0.6.0 has no ID, and has the effect that it had in that release.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from typing import NamedTuple, Protocol
 
 from agent.system.service_view import TRIAL
 
-SETTINGS_DIFFER = "settings-differ"  # By this code, agents of 0.5.0 know a problem that prevents no return.
+SETTINGS_DIFFER = "settings-differ"  # The `code` of a problem that prevents no return, whatever its ID is.
 
 
 class CheckId(StrEnum):
@@ -106,14 +105,6 @@ class Row(NamedTuple):
 
     finding: str  # for the reference page
     effect: Effect
-    needs_new_defaults: bool = False  # Without `defaults = "0.6"`, the finding is only a prominent note.
-    needs_0_7_defaults: bool = False  # Without `defaults = "0.7"`, the finding is only a prominent note.
-
-    def effect_for(self, *, has_new_defaults: bool, has_0_7_defaults: bool = False) -> Effect:
-        """Return the effect on a hierarchy with or without the defaults of "0.6" and of "0.7"."""
-        if self.needs_0_7_defaults and not has_0_7_defaults:
-            return _WARNING
-        return _WARNING if self.needs_new_defaults and not has_new_defaults else self.effect
 
 
 CHECKS: dict[CheckId, Row] = {
@@ -159,16 +150,14 @@ CHECKS: dict[CheckId, Row] = {
     CheckId.USED_FILE: Row(
         "A file that the units have read is missing or unreadable, or such an archive of code differs.",
         _FATAL,
-        needs_0_7_defaults=True,
     ),
     CheckId.USED_DIRECTORY: Row(
         "A directory in which the units keep a file or socket is missing, and no start creates it.",
         _FATAL,
-        needs_0_7_defaults=True,
     ),
     CheckId.PORT_OCCUPIED: Row("Another process listens on a port of a unit.", _FATAL),
     CheckId.PORT_BLOCKED: Row(
-        'A port answers on the owner, but is filtered on the standby. The check needs `defaults = "0.7"`.',
+        "A port answers on the owner, but is filtered on the standby.",
         _FATAL._replace(prevents_return=False),  # The previous owner has just served behind its firewall.
     ),
     CheckId.FILE_DIFFERS: Row(
@@ -180,16 +169,14 @@ CHECKS: dict[CheckId, Row] = {
     CheckId.CHANGED_ON_STANDBY: Row("A settings file was changed on the standby.", _SETTINGS),
     CheckId.CONFLICT: Row("A settings file was changed on both nodes.", _SETTINGS),
     CheckId.NOT_FOLLOWED: Row("Changed settings could not follow to the standby.", _SETTINGS),
-    CheckId.CODE_DIFFERS: Row("Code that belongs to no package differs.", _FATAL, needs_new_defaults=True),
+    CheckId.CODE_DIFFERS: Row("Code that belongs to no package differs.", _FATAL),
     CheckId.ACCOUNT_DIFFERS: Row(
         "An account of the data was added, moved, locked or given a password on the owner only.",
         _FATAL,
-        needs_new_defaults=True,
     ),
     CheckId.SELINUX_DIFFERS: Row(
         "The standby enforces SELinux, and lacks the owner's mode, boolean, port label or local module.",
         _SETTINGS._replace(move=Move.NO_SWITCHBACK),
-        needs_new_defaults=True,
     ),
     CheckId.CERTIFICATE: Row("A certificate in `compare` expires within 14 days on the standby.", _PROBLEM),
     CheckId.INCONCLUSIVE: Row(
@@ -234,7 +221,7 @@ class Reported(Protocol):
 
 
 def identify(problem: Reported, node: str = "") -> CheckId:
-    """Return the check of a problem of the standby `node`, also if an earlier or later release found it."""
+    """Return the check of a problem of the standby `node`, also if this release lacks its ID."""
     if problem.check in CHECKS:
         return CheckId(problem.check)
     if problem.code == SETTINGS_DIFFER:

@@ -76,7 +76,7 @@ def test_every_main_field_has_japanese_help_and_no_translation_is_left_over():
     assert [key for key, text in main.items() if not text] == []
     stored = json.loads((Path(__file__).parents[2] / "agent/i18n/fields/ja.json").read_text())
     unused = {text for table in stored.values() for text in table.values()} - set(main.values())
-    assert unused == {stored["hierarchy"]["defaults"]}  # The agent proposes this key to a recent cluster.
+    assert not unused
 
 
 @pytest.mark.parametrize("name", ["web", "db"])

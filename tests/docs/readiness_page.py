@@ -26,12 +26,6 @@ after a move has lost the clients. |
 | ID | Finding | Rank | Planned move | Return | Health | Exit |
 |---|---|---|---|---|---|---|
 """
-FOOTNOTE = """
-\\* This applies to a hierarchy with [`defaults = "0.6"`](compatibility.md#defaults-of-a-hierarchy).
-For any other, the finding is a note that is printed first, and has no effect.
-
-† The same holds for `defaults = "0.7"`.
-"""
 MOVES = {
     Move.NONE: "",
     Move.NOT_CHOSEN: "If named",
@@ -44,7 +38,7 @@ ALARMS = {Alarm.NONE: "", Alarm.NOT_READY: "Degraded", Alarm.SEPARATE: "Own alar
 def describe(check: CheckId, row: Row) -> str:
     effect = row.effect
     cells = (
-        f"`{check}`" + ("\\*" if row.needs_new_defaults else "†" if row.needs_0_7_defaults else ""),
+        f"`{check}`",
         row.finding,
         "Later" if effect.lowers_rank else "",
         MOVES[effect.move] + ("; chosen if no standby is ready" if effect.is_last_choice else ""),
@@ -57,4 +51,4 @@ def describe(check: CheckId, row: Row) -> str:
 
 def page() -> str:
     """Return the page as Markdown."""
-    return INTRODUCTION + "".join(describe(check, row) for check, row in CHECKS.items()) + FOOTNOTE
+    return INTRODUCTION + "".join(describe(check, row) for check, row in CHECKS.items())

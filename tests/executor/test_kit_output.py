@@ -70,6 +70,6 @@ def test_findings_and_events_of_own_kit_are_output_unlike_those_of_built_in_kit(
 async def test_failed_validation_of_own_kit_is_a_doubt_with_output(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(FakeKit, "validate", raising(KitError("t", "validate", PRINTED)))
     (finding,) = await run_check(lambda: validate_resource(FakeKit(forever), None), 5)
-    found = sort_findings([("t", finding)], [], has_new_defaults=True, redact=str)
+    found = sort_findings([("t", finding)], [], redact=str)
     assert "hunter2" not in found.doubts[0]
     assert found.doubt_output == PRINTED

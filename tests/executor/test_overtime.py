@@ -134,12 +134,10 @@ def test_explicit_timeout_of_command_ends_only_its_wait() -> None:
     simulate(scenario)
 
 
-@pytest.mark.parametrize(("defaults", "node"), [("0.5", "a"), ("0.5", "b"), ("0.6", "b")])
-def test_ordinary_stop_extends_default_timeout_of_command(monkeypatch, defaults, node) -> None:
+@pytest.mark.parametrize("node", "ab")
+def test_ordinary_stop_extends_default_timeout_of_command(monkeypatch, node) -> None:
     async def scenario(cluster):
-        header = "[hierarchy.app]\n"
-        text = cluster_toml(stop="65s").replace(header, f'{header}defaults = "{defaults}"\n')
-        await cluster.start(text + 'timeouts.remove = "2min"')
+        await cluster.start(cluster_toml(stop="65s") + 'timeouts.remove = "2min"')
         assert (await cluster[node].kage("maintenance", "on", "a", "--move")).code == exits.OK
 
     monkeypatch.setattr(ResourceTable, "core_limits", CORE_LIMITS)
@@ -434,27 +432,24 @@ def test_disk_io_prolongs_recovery_unless_only_the_check_hangs(
 
 
 @pytest.mark.parametrize(
-    ("defaults", "symptom", "behaviour", "setting", "is_prolonged"),
+    ("symptom", "behaviour", "setting", "is_prolonged"),
     [
-        pytest.param("0.7", Symptom.UNAVAILABLE, {}, "", True, id="loading"),
-        pytest.param("0.7", Symptom.UNAVAILABLE, {"read_bytes": 0}, "", False, id="access-log"),
-        pytest.param("0.7", Symptom.UNAVAILABLE, {"written_bytes": 1 << 18}, "", False, id="serving-files"),
-        pytest.param("0.7", Symptom.UNAVAILABLE, {}, ', start_timeout = "40s"', False, id="start-timeout"),
-        pytest.param("0.7", Symptom.GATEWAY, {}, "", False, id="other-status"),
-        pytest.param("0.6", Symptom.UNAVAILABLE, {}, "", False, id="older-defaults"),
+        pytest.param(Symptom.UNAVAILABLE, {}, "", True, id="loading"),
+        pytest.param(Symptom.UNAVAILABLE, {"read_bytes": 0}, "", False, id="access-log"),
+        pytest.param(Symptom.UNAVAILABLE, {"written_bytes": 1 << 18}, "", False, id="serving-files"),
+        pytest.param(Symptom.UNAVAILABLE, {}, ', start_timeout = "40s"', False, id="start-timeout"),
+        pytest.param(Symptom.GATEWAY, {}, "", False, id="other-status"),
     ],
 )
 def test_only_loading_prolongs_start_that_answers_503(
-    monkeypatch, application, *, defaults, symptom, behaviour, setting, is_prolonged
+    monkeypatch, application, *, symptom, behaviour, setting, is_prolonged
 ) -> None:
     async def attempt(probe):
         probe.symptom = symptom
         return Check.failed("unavailable") if probe._tools.node == "b" else Check.ok()
 
     async def scenario(cluster):
-        header = "[hierarchy.app]\n"
-        text = cluster_toml().replace(header, f'{header}defaults = "{defaults}"\n')
-        await cluster.start(f"{text}health-check = {{ port = 80{setting} }}")
+        await cluster.start(f"{cluster_toml()}health-check = {{ port = 80{setting} }}")
         await cluster["a"].kage("switchover", "--no-wait")
         await asyncio.sleep(60)
         assert cluster.hosts_running("app-db") == ["b" if is_prolonged else "a"]

@@ -15,7 +15,6 @@ from pathlib import Path
 
 import pytest
 
-from agent.config.tables import RECOMMENDED_DEFAULTS
 from packages.wheel import wheel_version
 from tests.lab.cluster import GuestClient
 from tests.lab.instances import DISK
@@ -141,7 +140,7 @@ def test_no_row_is_lost_by_protect_upgrade_unprotect_and_power_cut(
 
     with client.writing("protect with this source tree", ADDRESSES[SECOND], ends_on=SECOND):
         protect(shop, SECOND)
-        assert f'defaults = "{RECOMMENDED_DEFAULTS}"' in shop.lab.guests[FIRST].read(CONFIG_FILE)
+        assert "defaults =" not in shop.lab.guests[FIRST].read(CONFIG_FILE)
 
     with client.writing("power cut", VIRTUAL_ADDRESS, ends_on=FIRST):
         shop.lab.power_cut(SECOND)

@@ -226,8 +226,7 @@ class ReferenceCluster(ManagedEnvironment, Generic[M]):
         """
         tables = {f"{RESOURCE}.route-vip.route_tables": self.world.route_tables}
         # Tests, benchmarks and the demo use the default timing unless they select another.
-        # Some tests run earlier releases, which cannot read `defaults`.
-        settings: Settings = {"cluster.preset": "balanced", f"hierarchy.{HIERARCHY}.defaults": None}
+        settings: Settings = {"cluster.preset": "balanced"}
         return overlay((EXAMPLE / "cluster.toml").read_text(), tables, settings, NO_NFS)
 
     def write_config(self, text: str, *nodes: str) -> None:

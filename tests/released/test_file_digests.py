@@ -34,7 +34,6 @@ async def main(root):
     facts.packages = AsyncMock(**{"describe_owner.return_value": ""})
     items = [Same(kind, str(path)) for kind in ("file", "program", "link") for path in paths]
     named = await facts.fingerprints(items, scope)
-    named = await facts.to_legacy(named) if hasattr(facts, "to_legacy") else named
     return {
         "named": {str(item): value for item, value in named.items()},
         "tree": await facts.tree_fingerprints(paths, scope),

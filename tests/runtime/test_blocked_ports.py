@@ -24,7 +24,6 @@ from tests.support.waiting import on_loop, until
 OPEN = PortState.OPEN
 CLOSED = PortState.CLOSED
 FILTERED = PortState.FILTERED
-NEW = 'defaults = "0.7"\n'
 
 
 def answer(node, states):
@@ -43,14 +42,13 @@ def configure(home, server, settings):
 @pytest.mark.parametrize(
     ("settings", "on_standby", "on_owner", "is_blocked"),
     [
-        (NEW, [FILTERED], [FILTERED, OPEN], True),
-        (NEW, [FILTERED, CLOSED], [OPEN], False),
-        (NEW, [FILTERED], [FILTERED], False),
-        (NEW, [PortState.UNKNOWN], [OPEN], False),
-        (NEW + 'may_differ = ["/dev/tcp/PORT"]\n', [FILTERED], [OPEN], False),
-        ('defaults = "0.6"\n', [FILTERED], [OPEN], False),
+        ("", [FILTERED], [FILTERED, OPEN], True),
+        ("", [FILTERED, CLOSED], [OPEN], False),
+        ("", [FILTERED], [FILTERED], False),
+        ("", [PortState.UNKNOWN], [OPEN], False),
+        ('may_differ = ["/dev/tcp/PORT"]\n', [FILTERED], [OPEN], False),
     ],
-    ids=["blocked", "one lost packet", "filtered on both", "cannot probe", "accepted", "existing hierarchy"],
+    ids=["blocked", "one lost packet", "filtered on both", "cannot probe", "accepted"],
 )
 @on_loop
 async def test_port_is_a_problem_only_if_it_stays_filtered_on_the_standby_alone(
@@ -80,7 +78,7 @@ async def test_scheduled_check_reports_a_blocked_port_until_it_is_opened(tmp_pat
     monkeypatch.setattr(readiness, "POLL_INTERVAL_S", 0.02)
     async with (
         health_server() as server,
-        running_pair(tmp_path, configure(tmp_path, server, NEW)) as (owner, standby),
+        running_pair(tmp_path, configure(tmp_path, server, "")) as (owner, standby),
     ):
         await until_b_stands_by(owner)
         answer(standby, [OPEN])

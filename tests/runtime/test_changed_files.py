@@ -10,7 +10,6 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from agent.core.phrases import message
-from agent.core.protocol_version import COMPARISON_VERSION
 from agent.runtime.comparison.differences import DifferenceFinder, Held
 from agent.runtime.comparison.needs import OwnerNeeds
 from agent.runtime.comparison.scope import Scope
@@ -21,17 +20,16 @@ from recovery_kits.contract import Finding
 from tests.support.waiting import on_loop
 
 
-async def compare_changed(file: Path, *, is_new: bool = True, held: Held | None = None) -> list[Finding]:
+async def compare_changed(file: Path, *, held: Held | None = None) -> list[Finding]:
     """Return a standby's findings after the owner has changed a file."""
     trees = [file.with_name("**")]
     facts = HostFacts(AsyncMock())
     await asyncio.to_thread(file.write_text, "new")
     needs = OwnerNeeds([], {}, 0, await facts.tree_fingerprints(trees, Scope()))
     await asyncio.to_thread(file.write_text, "")
-    collector = Mock(trees=lambda _: trees, scope=lambda _: Scope(), has_0_7_defaults=lambda _: is_new)
+    collector = Mock(trees=lambda _: trees, scope=lambda _: Scope())
     collector.find_copies = AsyncMock(return_value=Copies())
-    peers = {"a": SimpleNamespace(vocabulary=COMPARISON_VERSION)}
-    node = SimpleNamespace(state=SimpleNamespace(me="b", peers=peers))
+    node = SimpleNamespace(state=SimpleNamespace(me="b"))
     history = Mock(compare_if_new=AsyncMock(return_value={str(file): Mock(change=Change.OWNER)}))
     upgrades = Mock(explain=AsyncMock(return_value={}))
     finder = DifferenceFinder(node, collector, facts, upgrades, history=history)
@@ -50,14 +48,7 @@ async def test_no_finding_advises_a_copy_that_would_break_the_standby(tmp_path, 
     assert ["--copy" in finding.remedy for finding in found] == [not remedy]
 
 
-@pytest.mark.parametrize(
-    ("name", "is_new", "check"),
-    [
-        ("app.yaml", True, "changed-on-owner"),
-        ("app.yaml", False, "file-differs"),
-        ("app.py", True, "file-differs"),
-    ],
-)
+@pytest.mark.parametrize(("name", "check"), [("app.yaml", "changed-on-owner"), ("app.py", "file-differs")])
 @on_loop
-async def test_settings_outside_etc_count_as_settings_in_a_new_hierarchy(tmp_path, name, is_new, check):
-    assert [finding.code for finding in await compare_changed(tmp_path / name, is_new=is_new)] == [check]
+async def test_settings_outside_etc_count_as_settings(tmp_path, name, check):
+    assert [finding.code for finding in await compare_changed(tmp_path / name)] == [check]

@@ -110,7 +110,6 @@ async def test_slow_path_fails_only_if_its_port_is_silent_or_it_never_answers(
     monkeypatch.setattr(probes, "MAX_BUSY_WAIT_S", 30 if delay_s < 30 else 0.3)
     async with health_server() as local, listening_at_vip(local.port) as public:
         text = web_config(tmp_path, settings=f"health-check.port = {local.port}\n")
-        text = text.replace("[hierarchy.app]\n", '[hierarchy.app]\ndefaults = "0.6"\n')
         async with running_pair(tmp_path, text) as (a, b):
             await until_paths(b, a="ok", b="ok")
             public.delay_s = delay_s

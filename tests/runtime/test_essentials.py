@@ -49,7 +49,7 @@ def standby(unit, *, usable=True, listed=False, owners_package="", installed=(),
     packages.installed.return_value = {name: Package("1", name) for name in installed}
     packages.all_owners.return_value = packages.digests.return_value = {}
     packages.files.return_value = []
-    node = SimpleNamespace(state=SimpleNamespace(me="b", peers={"a": SimpleNamespace(vocabulary=6)}))
+    node = SimpleNamespace(state=SimpleNamespace(me="b"))
     return EssentialsCheck(
         node,
         Mock(scope=lambda _name: Scope()),
@@ -108,15 +108,13 @@ async def test_log_directory_without_an_open_log_is_needed_if_a_setting_names_it
     assert [finding.code for _, finding in found] == expected
 
 
-@pytest.mark.parametrize(("version", "expected"), [(6, []), (7, ["used-file"])])
 @on_loop
-async def test_used_paths_are_checked_only_against_an_owner_that_serves_them(version, expected):
+async def test_findings_include_those_about_used_paths():
     check = standby(units.UnitNeeds(tag="web", unit="web.service"))
-    check._node.state.peers["a"].vocabulary = version
     check._needs.trees = lambda _name: []
     check._used = AsyncMock()
     check._used.check.return_value = [Finding("is missing", "", code="used-file")]
-    assert await codes(check) == expected
+    assert await codes(check) == ["used-file"]
 
 
 SNIPPET = {"snippets/host.conf": "ssl_certificate ETC/host.pem;"}

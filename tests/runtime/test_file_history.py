@@ -32,7 +32,7 @@ class Nodes:
     def __init__(self, home):
         self.home = home
         self.register = SimpleNamespace(owner="a", previous=None)
-        self.peers = {name: SimpleNamespace(vocabulary=6, incarnation=1) for name in "abc"}
+        self.peers = {name: SimpleNamespace(incarnation=1) for name in "abc"}
         self.handlers = {}
         self.histories = {}
         self.calls = 0
@@ -176,7 +176,7 @@ async def test_third_node_learns_of_a_change_from_the_node_that_has_copied_it(no
     assert await nodes.change("b") is Change.FORMER_OWNER
 
 
-@pytest.mark.parametrize("loss", ["deleted", "damaged", "earlier release"])
+@pytest.mark.parametrize("loss", ["deleted", "damaged"])
 @on_loop
 async def test_difference_has_no_cause_without_a_history(nodes, loss):
     await nodes.agree()
@@ -186,10 +186,8 @@ async def test_difference_has_no_cause_without_a_history(nodes, loss):
     assert (stored.stat().st_mode & 0o77, stored.parent.stat().st_mode & 0o77) == (0, 0)
     if loss == "deleted":
         shutil.rmtree(stored.parent)
-    elif loss == "damaged":
-        stored.write_text("{")
     else:
-        nodes.peers["b"].vocabulary = 5
+        stored.write_text("{")
     nodes.restart("a")
     assert await nodes.change("a") in {Change.UNKNOWN, Change.NONE}
 

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.slow
 VIP = "10.9.9.9"
 RETURNED = (
     f"app has returned to a, because {VIP}:80 on b did not answer a: timed out. If only the probe is "
-    'blocked, set client_probes = "owner", or with defaults = "0.6" or later, run: '
+    'blocked, set client_probes = "owner", or run: '
     "kage switchover app --node b --force"
 )
 SHORT_BACKOFF = '[hierarchy.app]\nfailure_timeout = "10s"\n'
@@ -55,9 +55,8 @@ def watch(monkeypatch):
     return watch
 
 
-async def start(cluster, *, has_reached_b=True, defaults="0.5", nodes="ab"):
-    header = "[hierarchy.app]\n"
-    await cluster.start(cluster_toml(nodes).replace(header, f'{header}defaults = "{defaults}"\n'))
+async def start(cluster, *, has_reached_b=True, nodes="ab"):
+    await cluster.start(cluster_toml(nodes))
     await visit(cluster, "ba" if has_reached_b else "")
 
 
@@ -237,7 +236,7 @@ def test_rescue_before_the_next_periodic_probe_is_not_reversed(probes, nodes, co
 
 def test_failed_start_rolls_back_to_unreachable_node(probes):
     async def scenario(cluster):
-        await start(cluster, has_reached_b=False, defaults="0.6")
+        await start(cluster, has_reached_b=False)
         probes["b"] = Check.failed("timed out")
         await cluster.until(lambda: cluster["b"].notices("client-path-failed"))
         cluster["b"].broken.add("app-db")
@@ -264,7 +263,7 @@ def test_repaired_fault_of_origin_prevents_no_return(probes):
 @pytest.mark.parametrize("caller", "ab")
 def test_first_move_returns_each_time_until_it_is_forced(probes, watch, caller):
     async def scenario(cluster):
-        await start(cluster, has_reached_b=False, defaults="0.6")
+        await start(cluster, has_reached_b=False)
         for expected in ("ba", "baba") if caller == "a" else ():
             probes["a"] = Check.failed("timed out")
             command = await launch(cluster, "switchover", "--json")
@@ -285,7 +284,7 @@ def test_first_move_returns_each_time_until_it_is_forced(probes, watch, caller):
 
 def test_drill_reports_return_from_first_move(probes):
     async def scenario(cluster):
-        await start(cluster, has_reached_b=False, defaults="0.6")
+        await start(cluster, has_reached_b=False)
         probes["a"] = Check.failed("timed out")
         command = await launch(cluster, "drill", "switchover", "app", "--yes", "--back", "--json")
         await cluster.until(lambda: starts(cluster) == "ba")
@@ -298,7 +297,7 @@ def test_drill_reports_return_from_first_move(probes):
 
 def test_force_of_aborted_move_does_not_apply_to_the_next(probes):
     async def scenario(cluster):
-        await start(cluster, has_reached_b=False, defaults="0.6")
+        await start(cluster, has_reached_b=False)
         cluster["a"].unstoppable.add("app-db")
         assert (await cluster["a"].kage("switchover", "--force")).code == 1
         cluster["a"].unstoppable.clear()
@@ -313,7 +312,7 @@ def test_force_of_aborted_move_does_not_apply_to_the_next(probes):
 @pytest.mark.parametrize("case", ["client answered", "cannot watch", "never answered"])
 def test_first_move_stays_without_evidence_that_clients_are_lost(probes, watch, case):
     async def scenario(cluster):
-        await start(cluster, has_reached_b=False, defaults="0.6")
+        await start(cluster, has_reached_b=False)
         probes["a"] = Check.failed("timed out")
         await succeed(cluster, "switchover", "--no-wait")
         await cluster.until(lambda: cluster.happened("stopped"))
@@ -331,7 +330,7 @@ def test_first_move_stays_without_evidence_that_clients_are_lost(probes, watch, 
 
 def test_move_to_proven_node_watches_no_packets(watch):
     async def scenario(cluster):
-        await start(cluster, defaults="0.6")
+        await start(cluster)
         await visit(cluster, "b")
         assert watch.call_count == 1
         assert watch.return_value.close.called

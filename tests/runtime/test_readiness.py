@@ -342,24 +342,6 @@ async def test_unreadable_item_leaves_readiness_unknown(
     assert found.why_not == f"db: cannot read the file /bin/true on {(ME, 'this standby')[side]}"
 
 
-@pytest.mark.parametrize("verifies", [False, True])
-@on_loop
-async def test_peer_of_earlier_release_is_compared_but_cannot_verify_a_takeover(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, verifies: bool
-) -> None:
-    async with pair(tmp_path) as (owner, standby):
-        if verifies:
-            monkeypatch.setattr(module, "VerifiesTakeover", GenericKit)
-        monkeypatch.setattr(owner.readiness, "_is_earlier_release", lambda _peer: True)
-        (of_old_standby,) = await owner.readiness.check_peer(PEER)
-        monkeypatch.setattr(standby.readiness, "_is_earlier_release", lambda _peer: True)
-        del owner.rpc._handlers[module.GET_NEEDS.topic]
-        with_old_owner = await check_now(standby)
-    for found, old in ((of_old_standby, PEER), (with_old_owner, ME)):
-        assert found.compared_with == ("" if verifies else ME)
-        assert found.why_not.startswith(f"{old} runs a release before 0.3.0") is verifies
-
-
 def certificate(path: Path, days: int) -> None:
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "app")])

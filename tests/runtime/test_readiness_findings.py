@@ -17,9 +17,9 @@ from tests.runtime.test_readiness import certificate, only_requested_checks, pai
 from tests.support.waiting import on_loop
 
 
-def sort(*findings: Finding, is_new: bool = False, of_kit: bool = False):
+def sort(*findings: Finding, of_kit: bool = False):
     found = [("web", finding) for finding in findings]
-    return sort_findings(*((found, ()) if of_kit else ((), found)), has_new_defaults=is_new, redact=str)
+    return sort_findings(*((found, ()) if of_kit else ((), found)), redact=str)
 
 
 def test_every_check_has_a_consistent_row() -> None:
@@ -32,10 +32,9 @@ def test_every_check_has_a_consistent_row() -> None:
 
 
 @pytest.mark.parametrize("check", [CheckId.CODE_DIFFERS, CheckId.ACCOUNT_DIFFERS])
-def test_new_problem_is_the_first_note_of_an_existing_hierarchy(check: CheckId) -> None:
+def test_differing_code_or_account_is_a_problem(check: CheckId) -> None:
     findings = Finding("another package", "", note=True), Finding("differs", "repair it", code=check)
-    assert [found.check for found in sort(*findings, is_new=True).problems] == [check]
-    assert (sort(*findings).problems, [note.check for note in sort(*findings).notes]) == ([], [check, "note"])
+    assert [found.check for found in sort(*findings).problems] == [check]
 
 
 @pytest.mark.parametrize(

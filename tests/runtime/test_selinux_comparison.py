@@ -12,12 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from agent.runtime.comparison import selinux, selinux_settings
+from agent.runtime.comparison import selinux_settings
 from agent.runtime.comparison.scope import Scope
 from agent.runtime.comparison.selinux import Side, describe_differences
 from agent.runtime.comparison.selinux_settings import SettingsReader, find_boot_values, parse_ports
 from tests.runtime.test_readiness import check_now, pair
-from tests.support.in_process_agent import PEER
 from tests.support.waiting import on_loop
 
 STORE = "var/lib/selinux/targeted/active"
@@ -54,11 +53,9 @@ def make_host(root, *, mode="enforcing", boot=None, on=(), stored=None, ports=""
     return SettingsReader(root)
 
 
-async def compare(owner, standby, *accepted, is_new=True):
+async def compare(owner, standby, *accepted):
     sides = Side("a", await owner.read()), Side("b", await standby.read())
-    return describe_differences(
-        *sides, "app", scope=Scope(list(map(Path, accepted))), has_new_defaults=is_new
-    )
+    return describe_differences(*sides, "app", scope=Scope(list(map(Path, accepted))))
 
 
 @pytest.mark.parametrize(
@@ -117,16 +114,15 @@ async def test_packaged_modules_and_compression_make_no_difference(tmp_path):
     assert (await owner.read()).compute_digest() == (await standby.read()).compute_digest()
 
 
-@pytest.mark.parametrize("is_new", [True, False])
 @pytest.mark.parametrize("damage", ["missing", "module", "ports"])
 @on_loop
-async def test_unreadable_store_is_unknown_and_current_booleans_are_still_compared(tmp_path, damage, is_new):
+async def test_unreadable_store_is_unknown_and_current_booleans_are_still_compared(tmp_path, damage):
     options = {"module": {"modules": {"400/m": b"BZh9"}}, "ports": {"ports": "what"}}.get(damage, {})
     owner, standby = make_host(tmp_path / "a", **CONNECT, **options), make_host(tmp_path / "b")
     if damage == "missing":
         shutil.rmtree(tmp_path / "a" / STORE)
-    unknown, boolean = await compare(owner, standby, is_new=is_new)
-    assert (unknown.certain, unknown.note) == (not is_new, not is_new)
+    unknown, boolean = await compare(owner, standby)
+    assert (unknown.certain, unknown.note) == (False, False)
     assert "settings of a were not compared" in unknown.problem
     assert "httpd_connect" in boolean.problem
 
@@ -157,30 +153,19 @@ async def test_settings_are_read_again_only_after_a_change(tmp_path, monkeypatch
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("defaults", ["0.5", "0.6"])
 @on_loop
-async def test_agents_report_a_lacking_boolean_and_an_earlier_release(tmp_path, monkeypatch, defaults):
+async def test_agents_report_a_lacking_boolean(tmp_path):
     async with pair(tmp_path) as (owner, standby):
-        monkeypatch.setattr(standby.readiness, "_has_new_defaults", lambda _name: defaults == "0.6")
         owner.readiness.needs.selinux.reader = make_host(tmp_path / "a", **CONNECT)
         standby.readiness.needs.selinux.reader = make_host(tmp_path / "b")
         found = await check_now(standby)
-        reported, other = (found.shortfalls, found.noted)[:: 1 if defaults == "0.6" else -1]
-        assert ([item.check for item in reported], other) == (["selinux-differs"], [])
+        assert ([item.check for item in found.shortfalls], found.noted) == (["selinux-differs"], [])
 
         for agent, name in ((owner, "c"), (standby, "d")):
             agent.readiness.needs.selinux.reader = make_host(tmp_path / name, **CONNECT, stored=[])
         found = await check_now(standby)
         (item,) = (*found.shortfalls, *found.noted)
         assert item.remedy.startswith("on both nodes, run `setsebool -P")
-
-        monkeypatch.setattr(selinux, "SELINUX_VERSION", 99)
-        found = await check_now(standby)
-        assert found.notes == [
-            "the SELinux settings were not compared, because a runs a release before 0.6.0"
-        ]
-        assert (found.shortfalls, found.why_not) == ([], "")
-        assert "because b runs a release before" in (await owner.readiness.check_peer(PEER))[0].notes[-1]
 
 
 def test_parsers_find_what_was_written_and_survive_random_text():

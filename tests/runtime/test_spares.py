@@ -101,19 +101,17 @@ def test_arbitrary_settings_neither_fail_nor_hide_a_named_file(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("copy", "is_new", "is_problem"),
+    ("copy", "is_problem"),
     [
-        ("app.conf.20270103", True, False),
-        ("app.conf.bak", True, False),
-        ("on/site.1", True, True),
-        ("on/site.bak", True, True),
-        ("on/site.1", False, True),
-        ("on/site.bak", False, False),  # Release 0.6.0 has promised never to compare a backup.
+        ("app.conf.20270103", False),
+        ("app.conf.bak", False),
+        ("on/site.1", True),
+        ("on/site.bak", True),
     ],
 )
 @pytest.mark.parametrize("holder", ["owner", "standby"])
 @on_loop
-async def test_copy_on_one_node_is_a_note_unless_it_is_included(tmp_path, holder, copy, is_new, is_problem):
+async def test_copy_on_one_node_is_a_note_unless_it_is_included(tmp_path, holder, copy, is_problem):
     trees = [tmp_path / "**"]
     facts = HostFacts(AsyncMock())
     write(tmp_path, {"app.conf": "include on/*;", "on/site": ""})
@@ -123,24 +121,25 @@ async def test_copy_on_one_node_is_a_note_unless_it_is_included(tmp_path, holder
 
     become("owner")
     files = await facts.tree_fingerprints(trees, Scope())
-    assert not any(path.endswith(".bak") for path in files)  # A standby of 0.6.0 would report it as missing.
+    assert not any(path.endswith(".bak") for path in files)  # Only `copies` lists a backup.
     needs = OwnerNeeds([], {}, 0, files, copies=find_copies(files, trees, (), Scope()))
     become("standby")
-    collector = Mock(trees=lambda _: trees, scope=lambda _: Scope(), has_0_7_defaults=lambda _: is_new)
+    collector = Mock(trees=lambda _: trees, scope=lambda _: Scope())
     collector.find_copies = AsyncMock(
-        side_effect=lambda _, ours, _named: find_copies(ours, trees, (), Scope())
+        side_effect=lambda _, ours, _named, **_others: find_copies(ours, trees, (), Scope())
     )
-    node = SimpleNamespace(state=SimpleNamespace(peers={}))
+    node = SimpleNamespace(state=SimpleNamespace(me="b"))
     history = Mock(compare_if_new=AsyncMock(return_value={}))
-    finder = DifferenceFinder(node, collector, facts, Mock(), history=history)
+    finder = DifferenceFinder(
+        node, collector, facts, Mock(explain=AsyncMock(return_value={})), history=history
+    )
     ((_, finding),) = await finder.compare("a", "app", needs, {})
     assert copy in finding.problem
     assert finding.note != is_problem
 
 
-@pytest.mark.parametrize("is_new", [False, True])
 @on_loop
-async def test_included_backup_is_listed_for_a_copy_only_in_a_new_hierarchy(tmp_path, is_new):
+async def test_included_backup_is_listed_for_a_copy_unless_the_owner_has_it(tmp_path):
     *files, backup = write(tmp_path, {"app.conf": "include on/*;", "on/site": "", "on/site.bak": ""})
     collector = NeedsCollector(
         Mock(),
@@ -152,8 +151,9 @@ async def test_included_backup_is_listed_for_a_copy_only_in_a_new_hierarchy(tmp_
         unverified_paths=lambda _: (),
         may_differ=lambda _: (),
         uses=lambda _: (),
-        has_0_7_defaults=lambda _: is_new,
     )
     collector.scope = lambda _: Scope()
     await collector.find_copies("app", files, ())
-    assert collector.read_backups("app") == [backup] * is_new
+    assert collector.read_backups("app") == [backup]
+    await collector.find_copies("app", files, (), on_owner=[backup])
+    assert collector.read_backups("app") == []

@@ -119,14 +119,14 @@ class Pair:
             return await check.check(used_standby.Subject(**defaults | subject))
 
     async def list_checks(self, **subject) -> list[str]:
-        """Return the ID of each finding for a new hierarchy. That of a note is in parentheses."""
-        result = sort(await self.check(**subject), is_new=True)
+        """Return the ID of each finding. That of a note is in parentheses."""
+        result = sort(await self.check(**subject))
         return [*(found.check for found in result.problems), *(f"({note.check})" for note in result.notes)]
 
 
-def sort(findings: list[Finding], *, is_new: bool):
+def sort(findings: list[Finding]):
     found = [("uses", finding) for finding in findings]
-    return sort_findings((), found, has_new_defaults=True, has_0_7_defaults=is_new, redact=str)
+    return sort_findings((), found, redact=str)
 
 
 @pytest.fixture
@@ -159,14 +159,6 @@ async def test_file_that_was_read_is_a_problem_until_it_is_copied_accepted_or_re
     for host in (pair.owner, pair.standby):
         (host.tree / name).unlink()
     assert await pair.list_checks() == []
-
-
-@on_loop
-async def test_missing_file_is_only_a_note_for_an_existing_hierarchy(pair):
-    pair.owner.write(WAR)
-    pair.observe(WAR)
-    result = sort(await pair.check(), is_new=False)
-    assert (result.problems, [note.check for note in result.notes]) == ([], ["used-file"])
 
 
 @pytest.mark.parametrize(

@@ -77,7 +77,7 @@ def test_keys_are_covered_only_by_name_and_files_of_the_host_never(tmp_path):
     )
     write(tmp_path, {"far.key": KEY, "named.key": KEY, "observed": ""})
     named = [tmp_path / "named.key", Path("/etc/passwd"), Path("/etc/nsswitch.conf"), Path("/usr/bin/env")]
-    sources = Sources([], named, [app / "**"], [], [tmp_path / "observed"])
+    sources = Sources([], named, [app / "**"], [], [tmp_path / "observed"], [])
     found = coverage.survey(sources, Scope([app / "node.conf"]))
     assert {Path(path).name for path in found.covered} == {"main.conf", "named.key"}
     assert {Path(path).name for path in found.needed} == {
@@ -91,7 +91,7 @@ def test_keys_are_covered_only_by_name_and_files_of_the_host_never(tmp_path):
 
 def test_source_of_a_compiled_table_is_needed_but_not_covered(tmp_path):
     write(tmp_path, {"main.cf": "", "virtual": "", "virtual.db": ""})
-    found = coverage.survey(Sources([], [], [tmp_path / "**"], [], []), Scope())
+    found = coverage.survey(Sources([], [], [tmp_path / "**"], [], [], []), Scope())
     assert (found.covered, found.needed) == ({f"{tmp_path}/main.cf"}, {f"{tmp_path}/virtual"})
 
 
@@ -109,12 +109,12 @@ def test_source_of_a_compiled_table_is_needed_but_not_covered(tmp_path):
 def test_file_in_a_directory_of_the_host_must_be_the_applications(path, is_pem, is_own):
     named = [Path("/etc/pam.d/**"), Path("/etc/login.defs"), Path("/etc/letsencrypt/live/shop/**")]
     reader = Reader("app", "app.service", (Path("/etc/pam.d/app"),), is_daemon=True)
-    assert coverage._is_own(path, Sources([reader], named, named, [], []), is_pem=is_pem) is is_own
+    assert coverage._is_own(path, Sources([reader], named, named, [], [], []), is_pem=is_pem) is is_own
 
 
 def test_new_file_in_an_empty_directory_outdates_the_coverage(tmp_path):
     (tmp_path / "conf.d").mkdir()
-    found = coverage.survey(Sources([], [tmp_path / "**"], [], [], []), Scope())
+    found = coverage.survey(Sources([], [tmp_path / "**"], [], [], [], []), Scope())
     assert found.is_current()
     while found.is_current():  # The directory's time has a coarse resolution.
         (tmp_path / "conf.d/new.conf").unlink(missing_ok=True)
@@ -127,7 +127,7 @@ def test_certificate_is_read_by_the_unit_whose_settings_name_its_directory(tmp_p
     web = Reader("web", "web.service", (tmp_path / "web/**",), is_daemon=True)
     database = Reader("db", "db.service", (), is_daemon=True)
     job = Reader("job", "job.service", (), is_daemon=False)
-    found = coverage.survey(Sources([web, database, job], [], web.entries, [], []), Scope())
+    found = coverage.survey(Sources([web, database, job], [], web.entries, [], [], []), Scope())
     assert found.readers_of(f"{tmp_path}/web/site") == [web]
     assert found.readers_of("/etc/letsencrypt/archive/a/cert2.pem") == [web]
     assert found.readers_of("/etc/other/file") == [web, database]
@@ -137,7 +137,7 @@ def test_certificate_in_a_shared_directory_is_read_by_the_unit_that_names_the_ne
     write(tmp_path, {"site": "cert /etc/ssl/certs/shop.pem", "db": "cert /etc/ssl/certs/snakeoil.pem"})
     web = Reader("web", "web.service", (tmp_path / "site",), is_daemon=True)
     database = Reader("db", "db.service", (tmp_path / "db",), is_daemon=True)
-    found = coverage.survey(Sources([web, database], [], [tmp_path / "**"], [], []), Scope())
+    found = coverage.survey(Sources([web, database], [], [tmp_path / "**"], [], [], []), Scope())
     assert found.readers_of("/etc/ssl/certs/shop.pem") == [web]
     assert found.readers_of("/etc/ssl/certs/chain.pem") == [web, database]
 
@@ -268,7 +268,7 @@ async def test_file_with_an_accepted_setting_is_not_removed(standby):
 
 
 def test_directory_that_a_kit_lists_is_not_the_hosts():
-    sources = Sources([], [], [], [Path("/etc/my.cnf.d/*.cnf")], [])
+    sources = Sources([], [], [], [Path("/etc/my.cnf.d/*.cnf")], [], [])
     assert coverage._is_own("/etc/my.cnf.d/server.cnf", sources)
     assert not coverage._is_own("/etc/pam.d/login", sources)
 

@@ -27,7 +27,7 @@ def create(path, text=""):
         ("app/site.conf", True),
         ("app/present.conf", False),
         ("other/site.conf", False),
-        ("app/site.conf.bak", False),
+        ("app/site.conf.swp", False),
         ("app/node.conf", False),
         ("app/data/table", False),
         (PACKAGED, False),
@@ -37,7 +37,7 @@ def create(path, text=""):
 def test_deletion_follows_only_for_a_file_that_would_be_covered(tmp_path, name, follows):
     create(tmp_path / "app/present.conf")
     scope = Scope([tmp_path / "app/node.conf"], moving=[tmp_path / "app/data"])
-    found = coverage.survey(Sources([], [tmp_path / "app/**", PACKAGED], [], [], []), scope)
+    found = coverage.survey(Sources([], [tmp_path / "app/**", PACKAGED], [], [], [], []), scope)
     path = str(tmp_path / name)
     assert found.select_deleted([path], scope) == [path] * follows
 
@@ -55,7 +55,7 @@ def test_links_to_a_used_file_are_needed_unless_they_may_differ_or_move(tmp_path
     create(tmp_path / "release/file")
     (tmp_path / "current").symlink_to("release")
     (tmp_path / "link").symlink_to("current/file")
-    found = coverage.survey(Sources([], [], [], [], [tmp_path / "link"]), scope(tmp_path))
+    found = coverage.survey(Sources([], [], [], [], [tmp_path / "link"], []), scope(tmp_path))
     assert found.needed == {str(tmp_path / name) for name in needed}
 
 
@@ -69,14 +69,14 @@ def test_named_file_is_needed_only_if_it_is_a_setting_or_a_credential(
     monkeypatch.setattr(coverage, "ETC", tmp_path / "etc")
     named = create(tmp_path / name, text)
     main = create(tmp_path / "main.conf", f"include {named}")
-    found = coverage.survey(Sources([], [main], [], [], []), Scope())
+    found = coverage.survey(Sources([], [main], [], [], [], []), Scope())
     assert found.needed == ({str(named)} if is_needed else set())
 
 
 def test_target_of_a_named_link_that_each_host_has_for_itself_is_not_needed(tmp_path):
     (link := tmp_path / "ssl-cert-snakeoil.key").symlink_to(create(tmp_path / "host.key", KEY))
     main = create(tmp_path / "main.conf", f"key {link}")
-    assert not coverage.survey(Sources([], [main], [], [], []), Scope()).needed
+    assert not coverage.survey(Sources([], [main], [], [], [], []), Scope()).needed
 
 
 @pytest.mark.parametrize(
@@ -100,7 +100,7 @@ def test_named_path_is_a_prerequisite_only_if_it_stays_on_the_owner(path, scope,
 def test_change_in_an_excluded_directory_does_not_outdate_the_coverage(tmp_path, directory, is_current):
     (changing := tmp_path / directory / "sub").mkdir(parents=True)
     scope = Scope([tmp_path / "accepted"], moving=[tmp_path / "data"])
-    found = coverage.survey(Sources([], [tmp_path / "**"], [], [], []), scope)
+    found = coverage.survey(Sources([], [tmp_path / "**"], [], [], [], []), scope)
     changing.rmdir()
     assert found.is_current() == is_current
 

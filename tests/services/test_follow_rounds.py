@@ -12,10 +12,10 @@ from dataclasses import replace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from msgspec import structs
 
 from agent.core.effects import Kind
 from agent.core.phrases import message
-from agent.core.protocol_version import CURRENT_VERSION
 from agent.runtime import readiness_schedule
 from agent.runtime.comparison import differences, needs
 from agent.runtime.comparison.directions import describe_activation
@@ -282,25 +282,20 @@ async def test_appended_ca_is_reported_until_it_is_copied_or_has_followed(start_
 
 
 @on_loop
-async def test_rule_for_certificates_causes_no_false_difference_in_a_mixed_cluster(start_nodes, monkeypatch):
+async def test_rule_for_certificates_causes_no_false_difference_in_a_mixed_cluster(start_nodes):
     async with start_nodes() as nodes:
         for node in "ab":
             own = issue(node)
             nodes.write(node, main=OLD_CA + NEW_CA, old=(own.pem + own.key).decode())
-        current = needs.CERTIFICATE_RULE_VERSION
-        replies = []
-        future = CURRENT_VERSION + 1  # This makes the peer an older agent.
-        for version in (future, current, future):
-            monkeypatch.setattr(needs, "CERTIFICATE_RULE_VERSION", version)
-            assert await nodes.findings() == {}
-            replies.append(await nodes.standby.rpc.call(ME, needs.GET_NEEDS, NAME))
-        earlier, corrected, _ = replies
-        assert b"corrections" not in needs.GET_NEEDS.response.encode(earlier)
-        assert corrected.fingerprints == earlier.fingerprints, "an older standby reads only these"
-        assert [fact.value for fact in earlier.fingerprints[:2]] == [
-            "valid until 2092-06-19",
-            "valid until 2090-04-01",
-        ]
-        monkeypatch.setattr(needs, "CERTIFICATE_RULE_VERSION", current)
+        assert await nodes.findings() == {}
+        reply = await nodes.standby.rpc.call(ME, needs.GET_NEEDS, NAME)
+        assert reply.corrections == [], "for None, a standby of 0.7.0 uses its earlier rule"
+
+        # An owner of 0.7.0 sends the earliest expiry of each file, and corrects it.
+        true_facts = reply.fingerprints[:2]
+        dated = [structs.replace(fact, value="valid until 2090-04-01") for fact in true_facts]
+        reply = structs.replace(reply, fingerprints=[*dated, *reply.fingerprints[2:]], corrections=true_facts)
+        nodes.owner.rpc.register(needs.GET_NEEDS, AsyncMock(return_value=reply))
+        assert await nodes.findings() == {}
         nodes.write("b", main=OLD_CA)
         assert list(await nodes.findings()) == ["file-differs"]

@@ -117,27 +117,25 @@ def test_named_files_are_offered_and_only_a_links_target_or_a_file_of_a_director
     }
 
 
-@pytest.mark.parametrize("is_new", [False, True])
 @pytest.mark.parametrize(
     "line", ["key = <FILE", "maps = regexp:FILE", "store=file://FILE", "<users>FILE</users>", "files: [FILE]"]
 )
-def test_file_that_is_named_behind_punctuation_counts_for_a_new_hierarchy(etc, line, is_new):
+def test_file_that_is_named_behind_punctuation_counts(etc, line):
     named = str(create(etc / "other/named"))
     main = create(etc / "shop/main", f"{line.replace('FILE', named)}\nurl http://host:80{etc}/other/page")
-    found = coverage.survey(Sources([], [main], [], [], [], [] if is_new else None), Scope())
-    assert list(found.offered) == list(found.mentions[str(main)]) == [named] * is_new
+    found = coverage.survey(Sources([], [main], [], [], [], []), Scope())
+    assert list(found.offered) == list(found.mentions[str(main)]) == [named]
 
 
-@pytest.mark.parametrize("is_new", [False, True])
-def test_included_backup_follows_in_a_new_hierarchy_and_so_does_its_removal(etc, is_new):
+def test_included_backup_follows_and_so_does_its_removal(etc):
     create(etc / "shop/main", "include on/*;")
     backup = create(etc / "shop/on/site.bak")
     for name in ("on/site", "main.bak"):
         create(etc / "shop" / name)
-    found = coverage.survey(Sources([], [etc / "shop/**"], [], [], [], [] if is_new else None), Scope())
-    assert [path for path in found.covered if path.endswith(".bak")] == [str(backup)] * is_new
+    found = coverage.survey(Sources([], [etc / "shop/**"], [], [], [], []), Scope())
+    assert [path for path in found.covered if path.endswith(".bak")] == [str(backup)]
     backup.unlink()
-    assert found.select_deleted([str(backup)], Scope()) == [str(backup)] * is_new
+    assert found.select_deleted([str(backup)], Scope()) == [str(backup)]
 
 
 @pytest.mark.parametrize(
@@ -183,22 +181,17 @@ def test_offered_file_is_proved_by_the_units_that_are_named_like_it_or_name_it(e
     assert {reader.tag for reader in found.readers_of(str(etc / name))} == units
 
 
-@pytest.mark.parametrize(("defaults", "follows"), [("0.6", False), ("0.7", True)])
 @on_loop
-async def test_owner_offers_and_serves_uses_only_for_a_new_hierarchy(
-    tmp_path, monkeypatch, defaults, follows
-):
-    text = test_follow_owner.CONFIG.replace("compare =", f'defaults = "{defaults}"\ncompare =')
-    monkeypatch.setattr(test_follow_owner, "CONFIG", text)
+async def test_owner_offers_and_serves_uses(tmp_path):
     owner = test_follow_owner.Owner(tmp_path)
     owner.readiness.needs.current_uses.return_value = [tmp_path / "extra.conf", tmp_path / "gone.conf"]
     owner.readiness.history.versions.return_value = dict.fromkeys(
         owner.paths("gone.conf", "other"), Version()
     )
     listing = await owner.call(GET_LISTING)
-    assert sorted(listing.offered or ()) == owner.paths("extra.conf", "gone.conf") * follows
+    assert sorted(listing.offered or ()) == owner.paths("extra.conf", "gone.conf")
     assert listing.needed == owner.paths("extra.conf", "gone.conf")
-    assert bool((await owner.call(GET_FILE, listing.token, "extra.conf")).content) is follows
+    assert (await owner.call(GET_FILE, listing.token, "extra.conf")).content
 
 
 @pytest.mark.parametrize(

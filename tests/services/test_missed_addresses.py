@@ -24,11 +24,11 @@ WARNING = f"dhcp.service on a listens on UDP port 67 at {OWN}, but not at the vi
 ROUNDS_S = 4 * missed_addresses.POLL_INTERVAL_S
 
 
-def configuration(defaults="0.7"):
+def configuration(keys=""):
     return f"""{cluster_toml(hierarchies={})}
 [hierarchy.app]
 nodes = ["a", "b"]
-defaults = "{defaults}"
+{keys}
 [hierarchy.app.resource.dhcp]
 kit = "systemd"
 unit = "dhcp.service"
@@ -97,20 +97,20 @@ async def read_status(cluster, node):
     return health, WARNING in " ".join((await cluster[node].kage("status")).stdout.split())
 
 
-@pytest.mark.parametrize(("defaults", "health"), [("0.7", "down"), ("0.6", "healthy")])
-def test_every_node_warns_but_only_a_new_hierarchy_is_down_and_pages(unit, pager, defaults, health):
+@pytest.mark.parametrize("keys", ["", 'defaults = "0.5"'])
+def test_hierarchy_that_misses_its_address_is_down_and_pages_whatever_its_defaults(unit, pager, keys):
     async def scenario(cluster):
         await asyncio.sleep(2 * ROUNDS_S)
-        assert [await read_status(cluster, node) for node in "ab"] == [(health, True)] * 2
-        assert bool((await cluster["b"].kage("status", "--check")).code) == (health == "down")
+        assert [await read_status(cluster, node) for node in "ab"] == [("down", True)] * 2
+        assert (await cluster["b"].kage("status", "--check")).code
         unit.addresses.append(VIP)
         await asyncio.sleep(ROUNDS_S)
         assert await read_status(cluster, "b") == ("healthy", False)
 
-    run(scenario, configuration(defaults))
+    run(scenario, configuration(keys))
     assert unit.starts == 1
-    assert pager.states == ["outage/1 open", "outage/1 resolved"] * (health == "down")
-    assert all(WARNING in line for line in pager.lines[:1])
+    assert pager.states == ["outage/1 open", "outage/1 resolved"]
+    assert WARNING in pager.lines[0]
 
 
 def test_warning_ends_with_a_move_and_outlasts_a_failed_inspection(unit, pager):

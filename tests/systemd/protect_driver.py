@@ -32,7 +32,7 @@ def render(self: storage.Storage) -> str:
         "options": "bind",
     }
     filesystem = mirror | {"mount_point": Path("/mnt", name), "depends_on": [f"{name}-mirror"]}
-    keys = getattr(self._cluster, "new_hierarchy_keys", {})  # Releases before 0.6.0 have none.
+    keys = getattr(self._cluster, "new_hierarchy_keys", {})  # Only 0.6.0 and 0.7.0 have them.
     return (
         tables.hierarchy_table(name, self._cluster.nodes, **keys)
         + tables.resource_table(name, f"{name}-mirror", "", mirror | {"device": f"/mnt/disk/unused{suffix}"})

@@ -32,10 +32,10 @@ class Application(NamedTuple):
     settings: str = ""  # Further keys of its resource.
     kit: str = "systemd"
 
-    def describe(self, name: str, defaults: str = "0.7") -> str:
+    def describe(self, name: str) -> str:
         """Return the tables of a hierarchy whose only resource has the same name."""
         return (
-            f'[hierarchy.{name}]\nnodes = ["db-01", "db-02"]\ndefaults = "{defaults}"\n'
+            f'[hierarchy.{name}]\nnodes = ["db-01", "db-02"]\n'
             f'[hierarchy.{name}.resource.{name}]\nkit = "{self.kit}"\nunit = "{self.unit}"\n{self.settings}\n'
         )
 

@@ -107,14 +107,13 @@ def check_repetition_observes_without_a_restart_and_keeps_edits(cluster: Cluster
     assert "which you can add to `uses`" in kage(cluster, PROTECT, code=0)
     kage(cluster, f"{PROTECT} --yes", code=0)
     assert {"/etc/request-new", "/etc/request-unwanted"} <= set(uses(owner))
-    edit_config(owner, 's,"/etc/request-unwanted","/etc/mine",; /^defaults = /d')
+    edit_config(owner, 's,"/etc/request-unwanted","/etc/mine",')
     edited = uses(owner)
     assert "Nothing needs to be changed" in kage(cluster, f"{PROTECT} --yes", code=0)
 
-    # From here on, the hierarchy is as 0.5.0 would have written it.
     for box in (owner, standby):
         shell(box, "touch /etc/request-later")
-    assert "also uses /etc/request-later, which you can add" in kage(cluster, f"{PROTECT} --yes", code=0)
+    assert "also uses /etc/request-later, which you can add" in kage(cluster, PROTECT, code=0)
     assert "Restart store now" in protect_on_terminal(owner, "n n")
     assert (uses(owner), owner.unit_property("store", "MainPID")) == (edited, pid)
     protect_on_terminal(owner, "y y n n")
@@ -125,9 +124,6 @@ def check_deployment_on_the_owner_makes_the_standby_not_ready(cluster: Cluster) 
     owner, standby = cluster.boxes.values()
     shell(owner, "deploy 2; systemctl restart store; rm -r /opt/store/releases/1")
     assert served(owner) == "release-2 plugin-1"
-    code, output = ready(owner)
-    assert (code, "note: the link /opt/store/current" in output) == (0, True), output
-    edit_config(owner, '/^nodes = /a defaults = "0.6"')
     code, output = ready(owner)
     assert (code, "the link /opt/store/current" in output) == (1, True), output
     remedy = next(part for part in output.split("`") if part.startswith("ln "))

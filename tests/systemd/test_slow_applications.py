@@ -27,7 +27,6 @@ RECOVERIES = {
     "notifying-cache": slow.loading_redis(6001),
     "checked-cache": slow.loading_redis(6002, "Type=exec"),
     "loading": slow.search(8001),
-    "older-loading": slow.search(8002),
     "unavailable": slow.search(8003, is_broken=True),
     "unavailable-files": slow.nginx(8004, "return 503"),
     "hung": slow.hung_nginx(8005),
@@ -60,8 +59,7 @@ class Results(NamedTuple):
 def run_actions(folder: Path, action: str, applications: Mapping[str, slow.Application]) -> Iterator[Results]:
     require(SYSTEMD, *map(program, slow.PROGRAMS))
     config = CLUSTER_TABLES + "".join(
-        application.describe(name, "0.6" if name.startswith("older") else "0.7")
-        + f'timeouts.max_restore = "{4 * slow.WORK_S}s"\n'
+        application.describe(name) + f'timeouts.max_restore = "{4 * slow.WORK_S}s"\n'
         for name, application in applications.items()
     )
     for name, text in {**slow.FILES, "/etc/cluster.toml": config}.items():
@@ -108,9 +106,6 @@ class TestRecovery:
     def test_application_that_answers_503_while_it_loads_finishes(self, recoveries: Results) -> None:
         recoveries.assert_finished_late("loading")
         assert '"GET /image HTTP/1.1" 503' in recoveries.box.path("/mnt/disk/access-8001.log").read_text()
-
-    def test_503_keeps_its_timeout_with_older_defaults(self, recoveries: Results) -> None:
-        recoveries.assert_timed_out_on_time("older-loading")
 
     @pytest.mark.parametrize(
         ("name", "port"),

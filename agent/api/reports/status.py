@@ -332,7 +332,7 @@ class HierarchyView(msgspec.Struct, frozen=True, kw_only=True):
     addresses: list[str] = msgspec.field(default_factory=list)
     # The paths to the resources that are in service and have a known port. The owner's come first.
     client_paths: list[ClientPathView] = msgspec.field(default_factory=list)
-    has_new_defaults: bool = False  # The hierarchy has `defaults = "0.6"`.
+    has_new_defaults: bool = False  # Always true, except from an agent of 0.7.0.
 
 
 class ArbiterView(msgspec.Struct, frozen=True, kw_only=True):

@@ -12,8 +12,7 @@ from agent.api.routes.config import read_config_body
 from agent.api.routes.openapi import Guard, Operation, console_get, console_post
 from agent.api.transport.responses import HttpError, decode, to_json
 from agent.api.views.facade import Facade
-from agent.config.forms import NEW, Draft, Form, FormField, FormRequest
-from agent.config.tables import new_hierarchy_keys
+from agent.config.forms import Draft, Form, FormField, FormRequest
 from agent.config.toml.editor import ConfigEditError
 from agent.services.hosts.messages import HostReport, Survey
 from agent.services.hosts.service import HostService
@@ -67,12 +66,8 @@ class FormEndpoints:
     async def _respond(self, request: Request, work: Callable[[Form], object]) -> Response:
         hint = 'send {"text": "…", "table": ["hierarchy", "NAME"]}'
         body = decode(await read_config_body(request), FormRequest, hint)
-        proposed = {}
-        if body.table == ["hierarchy", NEW]:
-            versions = await self._hosts.protocol_versions()
-            proposed = new_hierarchy_keys(min(versions.values()))
         try:
-            return to_json(await self._runner.run(lambda: work(Form(body, kits(), proposed))))
+            return to_json(await self._runner.run(lambda: work(Form(body, kits()))))
         except ConfigEditError as error:
             raise HttpError(400, str(error)) from error
 

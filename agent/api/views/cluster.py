@@ -122,7 +122,7 @@ def hierarchy_view(
         if register.owner is None
         else _restart_view(node, register.owner, reports.get(register.owner)),
         switchback=spec.switchback.value,
-        has_new_defaults=spec.name in agent.config.with_new_defaults,
+        has_new_defaults=True,
         nodes={
             name: _hierarchy_on(agent, node, spec, name, report=report, unwritable=unwritable)
             for name, report in reports.items()

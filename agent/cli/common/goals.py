@@ -96,14 +96,11 @@ def observe(status: StatusReport, name: str, goal: Goal) -> Observation:
         for condition in status.conditions
         if not is_timely_stop(condition)
     )
-    is_stopping = any(
-        state.action == "remove" for resource in hierarchy.resources for state in resource.nodes.values()
-    )
     return replace(
         observation,
         progress=progress,
         active=observation.active or is_active,
-        has_overtime=is_prolonged or (is_active and (is_stopping or hierarchy.has_new_defaults)),
+        has_overtime=is_prolonged or is_active,
     )
 
 

@@ -155,7 +155,7 @@ def moved_to(node: str, before: HierarchyView) -> Goal:
 def _describe_override(hierarchy: HierarchyView) -> str:
     """Return a sentence to append that tells how to keep a hierarchy on a node that no standby can probe."""
     return (
-        '. If only the probe is blocked, set client_probes = "owner", or with defaults = "0.6" or later, '
+        '. If only the probe is blocked, set client_probes = "owner", or '
         f"run: kage switchover {hierarchy.name} --node {hierarchy.owner} --force"
     )
 

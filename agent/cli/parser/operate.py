@@ -35,8 +35,8 @@ def _switchover(commands: CommandGroup) -> None:
     parser.add_argument(
         "--force",
         action="store_true",
-        help="move even if the stop may fail or the target is not ready or has no access to AWS; "
-        'with defaults = "0.6" or later, also stay there if a client probe fails',
+        help="move even if the stop may fail or the target is not ready or has no access to AWS, "
+        "and stay there if a client probe fails",
     )
     add_wait_options(parser)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from argparse import Namespace
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -23,11 +23,9 @@ from agent.config.errors import ConfigError
 from agent.config.local_node import local_node
 from agent.config.model import Config
 from agent.config.resolve.workers import config_to_check, is_worker
-from agent.config.tables import RECOMMENDED_DEFAULTS
 from agent.core.ids import NodeId
 from agent.doctor.checks import ACCOUNT, FIREWALL, DoctorCheck, run_checks, uses_aws
 from agent.doctor.contract import DoctorOutcome, DoctorVerdict
-from agent.system.manual import page
 from agent.system.text import one_line
 from recovery_kits.contract import Finding
 from recovery_kits.mirror.md.sysfs import device_size_bytes
@@ -86,7 +84,6 @@ async def _build_report(config: Config, node: NodeId) -> DoctorReport:
     )
     notes = [*config.notes, *host_notes]
     if not is_worker(node, config):
-        notes += _recommend_defaults(config)
         notes += await client_interface.describe_missing_links(config, node)
     for tag, setup in config.resources.items():
         if setup.kit == "mirror" and (own := setup.parameters.get(node)):
@@ -105,17 +102,6 @@ async def _build_report(config: Config, node: NodeId) -> DoctorReport:
         notes.append(f"the AWS {ACCOUNT} was not checked, because {subject} does not use AWS.")
     rows = [*_rows_from_findings(findings), *(_row(*result) for result in verdicts)]
     return DoctorReport(source=str(config.source), digest=config.digest, node=node, notes=notes, rows=rows)
-
-
-def _recommend_defaults(config: Config) -> Iterator[str]:
-    """Yield a note that names the hierarchies which still have the defaults of an earlier release."""
-    names = [spec.name for spec in config.cluster.hierarchies if spec.name not in config.with_0_7_defaults]
-    if names:
-        yield (
-            f"these hierarchies keep the defaults of an earlier release: {', '.join(names)}. Once no node or "
-            f'worker is older than 0.7.0, set defaults = "{RECOMMENDED_DEFAULTS}" in their tables, which '
-            f"restarts nothing. {page('docs/reference/compatibility.md')} lists what that changes."
-        )
 
 
 def _rows_from_findings(findings: Iterable[FindingView]) -> list[DoctorView]:

@@ -11,7 +11,7 @@ from agent.config.model import ResourceSetup
 from agent.config.resolve.health_checks import check_virtual_addresses
 from agent.config.resolve.pool_references import Pools, read_pools
 from agent.config.resolve.resources import Kits, ResourceDraft, read_resource
-from agent.config.tables import DEFAULTS_VERSIONS, BackupTable, HierarchyTable, Name
+from agent.config.tables import BackupTable, HierarchyTable, Name
 from agent.config.toml.positions import KeyPath
 from agent.config.toml.reader import Table, parameters_of, read_key, read_known, reject_unknown, subtables
 from agent.config.toml.values import Problems, convert, did_you_mean, show
@@ -186,15 +186,6 @@ def client_probes(drafts: Iterable[HierarchyDraft]) -> dict[HierarchyId, str]:
         for draft in drafts
         if draft.settings and draft.settings.client_probes != "all"
     }
-
-
-def with_new_defaults(drafts: Iterable[HierarchyDraft], release: str = "0.6") -> frozenset[HierarchyId]:
-    """Return the hierarchies that have opted in to the defaults of `release`, or to those of a later one."""
-    return frozenset(
-        HierarchyId(draft.name)
-        for draft in drafts
-        if draft.settings and DEFAULTS_VERSIONS.get(draft.settings.defaults, 0) >= DEFAULTS_VERSIONS[release]
-    )
 
 
 def backup_schedules(drafts: Iterable[HierarchyDraft]) -> dict[HierarchyId, BackupTable]:

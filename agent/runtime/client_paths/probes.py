@@ -60,7 +60,7 @@ def build_probe(target: Target, tools: Tools) -> Callable[[], Awaitable[Check]]:
     if target.check is not None and target.check.kind != "tcp":
         tolerance = Tolerance.LATE_ANSWERS if target.is_adaptive else Tolerance.NONE
         probe = Probe(target.check, tools, through=target.endpoint, tolerance=tolerance)
-        if target.may_queue and target.is_adaptive:
+        if target.is_adaptive:
             return partial(_note_lateness, _QueuedProbe(probe, target.endpoint).attempt, probe)
         return partial(_note_lateness, probe.attempt, probe)
     return partial(_send_syn, target.endpoint)

@@ -2,9 +2,9 @@
 
 Invariants:
 - A hierarchy never returns to a node on which a probe was failing before the move.
-- A failed probe causes a return if it has reached this node before, from the same node. With the defaults of
-  0.6, it also does if the address answered before the move, and has answered no remote client since.
-- With those defaults, a move that the operator has forced causes no return.
+- A failed probe causes a return if it has reached this node before, from the same node. It also does if
+  the address answered before the move, and has answered no remote client since.
+- A move that the operator has forced causes no return.
 - The return is an ordinary switchover to a node that is ready, because clients may have written here.
   Differing settings in /etc do not count, because they may have caused the failure. Differing code does,
   because the new owner may have migrated the data.
@@ -140,8 +140,6 @@ class MoveReturns:
 
     async def waive(self, name: HierarchyId, target: NodeId) -> str:
         """Inform `target` that the operator has forced its move. Return the reason for a failure, or ""."""
-        if name not in self._context.config.with_new_defaults:
-            return ""
         try:
             if target == self._context.me:
                 await self._handle_waiver(name)
@@ -192,7 +190,7 @@ class MoveReturns:
     def _unproved_endpoints(self, name: HierarchyId, move: _Move) -> set[tuple[str, int]]:
         """Return the addresses and ports for which a return depends on what the clients experience."""
         machine = self._node.context.machines.get(name)
-        if machine is None or name not in self._context.config.with_new_defaults:
+        if machine is None:
             return set()
         return {
             (key.host, key.port)

@@ -21,7 +21,6 @@ class Target(NamedTuple):
     endpoint: HostPort
     check: HealthCheckTable | None  # The resource's health check, if it tests this port.
     is_adaptive: bool = False  # Whether that check tolerates slowness.
-    may_queue: bool = False  # Whether a port that accepts connections excuses such a check's timeouts.
 
 
 def find_targets(
@@ -51,11 +50,7 @@ def find_targets(
                 checks[check.endpoint.port] = check
             for port, port_check in checks.items():
                 yield Target(
-                    setup.tag,
-                    HostPort(str(address), port),
-                    port_check,
-                    owner in setup.adaptive_checks,
-                    may_queue=spec.name in config.with_new_defaults,
+                    setup.tag, HostPort(str(address), port), port_check, owner in setup.adaptive_checks
                 )
 
 

@@ -16,7 +16,6 @@ from agent.comm.rpc import PeerUnavailableError
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.node import Node
 from agent.core.phrases import Phrase, Text, message
-from agent.core.protocol_version import COMPARISON_VERSION
 from agent.executor.check_runner import own_finding
 from agent.i18n import in_english
 from agent.runtime.comparison.directions import (
@@ -99,8 +98,6 @@ class DifferenceFinder:
         values = await self._facts.fingerprints(
             (fact.item() for fact in needs.fingerprints if fact.kind in KINDS), self._needs.scope(name)
         )
-        if needs.corrections is None:  # The owner has used only the earlier rule for certificates.
-            values = await self._facts.to_legacy(values)
         for fact in needs.current_fingerprints():
             # A newer agent may send unknown kinds.
             value = values.get(fact.item()) if fact.kind in KINDS else None
@@ -173,10 +170,10 @@ class DifferenceFinder:
             return [], []
         ours = await self._facts.tree_fingerprints(self._needs.trees(name), self._needs.scope(name))
         named = [fact.name for fact in needs.fingerprints if fact.kind == "file"]
-        own_copies = await self._needs.find_copies(name, ours, named)
-        if needs.copies is not None:
-            ours = ours | own_copies.backups
-            theirs = theirs | needs.copies.backups
+        their_copies = needs.copies or Copies()
+        own_copies = await self._needs.find_copies(name, ours, named, on_owner=their_copies.backups)
+        ours = ours | own_copies.backups
+        theirs = theirs | their_copies.backups
         # Kits have their own rules, for example that each node may have its own key.
         covered = {fact.name for fact in needs.fingerprints}
         covered.update(file.path for needed in needs.expectations.values() for file in needed.files)
@@ -187,21 +184,17 @@ class DifferenceFinder:
             for path in sorted({*ours, *theirs} - covered)
             if ours.get(path) != theirs.get(path) and (path in theirs or path.startswith(roots))
         ]
-        sides = ((ours, own_copies), (theirs, needs.copies or Copies()))
+        sides = ((ours, own_copies), (theirs, their_copies))
         spares = {
             path
             for path in differing
             if all(path in copies.spares for files, copies in sides if path in files)
         }
         notes = [_describe_spares(sorted(spares), owner)] if spares else []
-        backups = set[str]()
-        if not self._needs.has_0_7_defaults(name):
-            backups = {path for _, copies in sides for path in copies.backups if path in differing} - spares
-            notes += [_describe_backups(sorted(backups), owner)] if backups else []
         mismatches = [
             (Fingerprint(COMPARE, "file", path, theirs.get(path, ABSENT)), ours.get(path, ABSENT))
             for path in differing
-            if path not in spares and path not in backups
+            if path not in spares
         ]
         return mismatches, notes
 
@@ -213,9 +206,6 @@ class DifferenceFinder:
         changes: Mapping[str, Change],
     ) -> list[tuple[str, Finding]]:
         """Return a problem for each mismatch, or a note if it only results from an upgrade of this node."""
-        peer = self._node.state.peers.get(owner)
-        if peer is None or peer.vocabulary < COMPARISON_VERSION:
-            return [(fact.about, _mismatch(fact, value, owner)) for fact, value in mismatches]
         paths = {fact: differing_paths(fact.item(), value, fact.value) for fact, value in mismatches}
         programs = [fact.name for fact in paths if fact.kind == "program"]
         notes = await self._upgrades.explain(owner, set(chain(*paths.values())), programs, any_order=True)
@@ -232,7 +222,7 @@ class DifferenceFinder:
                 found += [(fact.about, Finding(notes[path], "", note=True)) for path in paths[fact]]
             else:
                 finding = _mismatch(fact, value, owner, name)
-                if self._is_setting_elsewhere(name, fact):
+                if _is_setting_elsewhere(fact):
                     finding = replace(finding, code=CheckId.SETTINGS_DIFFER)
                 if fact.kind in _COPIED_KINDS:
                     causes = {path: changes[path] for path in paths[fact] if path in changes}
@@ -251,14 +241,6 @@ class DifferenceFinder:
         return held is not None and all(
             path in held.paths and changes.get(path) is Change.OWNER for path in paths
         )
-
-    def _is_setting_elsewhere(self, name: HierarchyId, fact: Fingerprint) -> bool:
-        """Return whether a file outside /etc counts as a setting.
-
-        This needs the defaults of 0.7, because a service may return to a node whose settings differ.
-        """
-        is_own = fact.kind == "file" and not (fact.name.startswith("/etc/") or is_distributed(fact.name))
-        return is_own and is_named_like_settings(fact.name) and self._needs.has_0_7_defaults(name)
 
     def _add_cause(
         self, finding: Finding, owner: NodeId, name: HierarchyId, causes: Mapping[str, Change]
@@ -294,22 +276,17 @@ class DifferenceFinder:
         return commands
 
 
+def _is_setting_elsewhere(fact: Fingerprint) -> bool:
+    """Return whether a file outside /etc counts as a setting."""
+    is_own = fact.kind == "file" and not (fact.name.startswith("/etc/") or is_distributed(fact.name))
+    return is_own and is_named_like_settings(fact.name)
+
+
 def _describe_spares(paths: Sequence[str], owner: NodeId) -> Finding:
-    names = _list_copies(paths)
+    more = f" and {len(paths) - MAX_NAMED_SPARES} more" if len(paths) > MAX_NAMED_SPARES else ""
+    names = ", ".join(paths[:MAX_NAMED_SPARES]) + more
     problem = f"spare copies that no setting includes differ between this standby and {owner}: {names}"
     return Finding(problem, "list a file in `compare` by name if the application reads it", note=True)
-
-
-def _describe_backups(paths: Sequence[str], owner: NodeId) -> Finding:
-    names = _list_copies(paths)
-    problem = f"backups that the settings include differ between this standby and {owner}: {names}"
-    remedy = "move a backup elsewhere, or list it in `compare` by name if the application should read it"
-    return Finding(problem, remedy, note=True)
-
-
-def _list_copies(paths: Sequence[str]) -> str:
-    more = f" and {len(paths) - MAX_NAMED_SPARES} more" if len(paths) > MAX_NAMED_SPARES else ""
-    return ", ".join(paths[:MAX_NAMED_SPARES]) + more
 
 
 def _find_related(
@@ -327,11 +304,11 @@ def _top_directory(path: str) -> str:
     return "/".join(path.split("/")[:3])
 
 
-def _mismatch(fact: Fingerprint, local_value: str, owner: NodeId, hierarchy: str = "") -> Finding:
-    """Describe a difference. `hierarchy` is given if the owner's agent can serve its files."""
+def _mismatch(fact: Fingerprint, local_value: str, owner: NodeId, hierarchy: str) -> Finding:
+    """Describe a difference."""
     item = message("compared-item", kind=_KIND_NAMES.get(fact.kind, fact.kind), item=fact.name)
     remedy = _remedy(fact, local_value, owner)
-    if hierarchy and fact.kind in {"file", "listing"} and not is_distributed(fact.name):
+    if fact.kind in {"file", "listing"} and not is_distributed(fact.name):
         remedy = f"see `kage ready {hierarchy} --diff`, then use --copy or --accept"
     values = (local_value, fact.value)
     is_certificate = any(value.startswith(VALID_UNTIL) for value in values)

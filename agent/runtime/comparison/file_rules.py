@@ -51,15 +51,6 @@ def named_fingerprint(facts: FileFacts) -> str:
     return f"{VALID_UNTIL}{expiry:%Y-%m-%d}{chain}{' with its key' if server.has_key else ''}"
 
 
-def legacy_fingerprint(facts: FileFacts, fingerprint: str) -> str:
-    """Return what releases up to 0.6.0 compute for a file whose `named_fingerprint` is `fingerprint`.
-
-    Those releases reduce every file that contains a certificate to its earliest expiry date.
-    """
-    expiry = None if facts.is_large else earliest_expiry(facts)
-    return fingerprint if expiry is None else f"{VALID_UNTIL}{expiry:%Y-%m-%d}"
-
-
 def tree_fingerprint(facts: FileFacts) -> str:
     """Return the fingerprint of an entry of a compared directory. It needs `Detail.SHARED_DIGEST`."""
     if facts.kind is not FileKind.REGULAR:

@@ -26,7 +26,6 @@ from msgspec.structs import replace
 from agent.comm.rpc import Method, PeerRpc, compressed, json_of
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.node import Node
-from agent.core.protocol_version import HISTORY_VERSION
 from agent.runtime.comparison.file_facts import Detail, FileKind, read_facts
 from agent.runtime.comparison.file_rules import version_digest
 from agent.runtime.comparison.scope import MAX_FILES, Scope, is_distributed
@@ -139,11 +138,8 @@ class FileHistory:
         """Record the files on which this standby agrees with the owner, and return the others' verdicts.
 
         With `is_complete`, the files of earlier comparisons are included, as both nodes may have deleted one.
-        The result is empty if the owner keeps no history. Raise OSError or PeerUnavailableError on failure.
+        Raise OSError or PeerUnavailableError on failure.
         """
-        peer = self._node.state.peers.get(owner)
-        if peer is None or peer.vocabulary < HISTORY_VERSION:
-            return {}
         async with self._lock:
             known = (await self._load()).get(name, History()).files if is_complete else {}
             wanted = [path for path in dict.fromkeys((*paths, *known)) if not is_distributed(path)]

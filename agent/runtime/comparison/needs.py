@@ -10,12 +10,10 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from msgspec.structs import replace
 
 from agent.comm.rpc import Method, PeerRpc, json_of
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.node import Node
-from agent.core.protocol_version import CERTIFICATE_RULE_VERSION
 from agent.decoding import convert
 from agent.executor.takeover import KIT_TIMEOUT_S, Expectations, TakeoverVerifier
 from agent.runtime.comparison.links import DeployedLink, Deployment, compare_links, find_deployment
@@ -27,7 +25,6 @@ from agent.runtime.fingerprint import HostFacts
 from agent.system.blocking import DiskRunner
 from recovery_kits.contract import Finding, Kit, ProvidesStorage, Same, VerifiesTakeover
 
-OWNER_TIMEOUT_S = 4.0  # the time for the owner to return the fingerprints of its kits' dependencies
 NEEDS_TIMEOUT_S = KIT_TIMEOUT_S + 10.0  # the time for the owner to return all that a standby needs
 COMPARE = "compare"  # the configuration key that lists additional files to compare
 USES = "uses"  # the subject of the findings about links
@@ -62,10 +59,10 @@ class OwnerNeeds(msgspec.Struct, frozen=True, omit_defaults=True):
     superseded: list[str] = msgspec.field(default_factory=list)
     links: list[DeployedLink] = msgspec.field(default_factory=list)
     selinux: str = ""  # the digest of the SELinux settings
-    # `fingerprints` follow the rule of release 0.6.0 for certificates, and these replace those that the
-    # current rule changes. None means that the standby must also use the earlier rule.
+    # An owner of 0.7.0 sends certificates by an earlier rule in `fingerprints`, and their true values here.
+    # A standby of 0.7.0 applies that earlier rule itself if this is None, so an owner sends an empty list.
     corrections: list[Fingerprint] | None = None
-    copies: Copies | None = None  # None from a release before 0.7.0
+    copies: Copies | None = None  # None if no directory was listed
 
     def current_fingerprints(self) -> list[Fingerprint]:
         """Return `fingerprints` with the corrections applied."""
@@ -73,9 +70,8 @@ class OwnerNeeds(msgspec.Struct, frozen=True, omit_defaults=True):
         return [corrected.get((fact.about, fact.kind, fact.name), fact) for fact in self.fingerprints]
 
 
-# The request is the name of a hierarchy. Only agents of earlier releases are sent `GET_FINGERPRINTS`.
+# The request is the name of a hierarchy.
 GET_NEEDS = Method("takeover-needs", json_of(str), json_of(OwnerNeeds), NEEDS_TIMEOUT_S)
-GET_FINGERPRINTS = Method("relied-on", json_of(str), json_of(list[Fingerprint]), OWNER_TIMEOUT_S)
 
 
 class NeedsCollector:
@@ -93,7 +89,6 @@ class NeedsCollector:
         unverified_paths: Callable[[HierarchyId], Sequence[Path]],
         may_differ: Callable[[HierarchyId], Sequence[Path]],
         uses: Callable[[HierarchyId], Sequence[Path]],
-        has_0_7_defaults: Callable[[HierarchyId], bool] = lambda _: False,
     ) -> None:
         self._node = node
         self._kits = kits
@@ -103,7 +98,6 @@ class NeedsCollector:
         self._unverified_paths = unverified_paths
         self._may_differ = may_differ
         self._uses = uses
-        self.has_0_7_defaults = has_0_7_defaults
         self._disk = DiskRunner(DISK_TIMEOUT_S)
         self._deployments = dict[str, Deployment]()
         self._notes: Mapping[HierarchyId, Sequence[Finding]] = {}
@@ -113,7 +107,6 @@ class NeedsCollector:
         self._read_backups = dict[str, list[str]]()
         self.selinux = SelinuxCheck(node, rpc)
         rpc.register(GET_NEEDS, self._handle_needs_request)
-        rpc.register(GET_FINGERPRINTS, self._handle_fingerprints_request)
 
     def tags(self, name: str) -> list[Tag]:
         """Return the tags of a hierarchy's resources."""
@@ -131,21 +124,31 @@ class NeedsCollector:
         return [*trees, *filter(is_required, self._uses(name))]
 
     async def find_copies(
-        self, name: HierarchyId, files: Collection[str], named: Collection[str], agreed: Collection[str] = ()
+        self,
+        name: HierarchyId,
+        files: Collection[str],
+        named: Collection[str],
+        *,
+        agreed: Collection[str] = (),
+        on_owner: Collection[str] = (),
     ) -> Copies:
-        """Return this node's copies among the `files` of `trees`. `named` has the single files that count."""
+        """Return this node's copies among the `files` of `trees`. `named` has the single files that count.
+
+        A standby passes the owner's backups as `on_owner`.
+        """
         entries = [*self.trees(name), *map(Path, named)]
         scope = self.scope(name)
         copies = await self._disk.run(lambda: find_copies({*files, *named}, entries, agreed, scope))
-        self._read_backups[name] = copies.list_included_backups()
+        self._read_backups[name] = [path for path in copies.list_included_backups() if path not in on_owner]
         return copies
 
     def read_backups(self, name: HierarchyId) -> list[str]:
-        """Return the backups that the settings included at the last check, if they must be the same.
+        """Return the backups that the settings included at the last check, and that a manifest must list.
 
-        Release 0.6.0 has promised never to compare a backup, so that needs the defaults of 0.7.
+        A standby omits those that the owner has. If the owner's manifest left out such a file, the file would
+        seem to exist only on the standby.
         """
-        return self._read_backups.get(name, []) if self.has_0_7_defaults(name) else []
+        return self._read_backups.get(name, [])
 
     def set_notes(self, notes: Mapping[HierarchyId, Sequence[Finding]]) -> None:
         """Replace the notes about this owner's data, which every standby's check repeats."""
@@ -196,7 +199,7 @@ class NeedsCollector:
                 tree_files = await self._facts.tree_fingerprints(trees, scope)
                 named = [item.name for _, item in items if item.kind == "file"]
                 agreed = await self.list_agreed(hierarchy)
-                copies = await self.find_copies(hierarchy, tree_files, named, agreed)
+                copies = await self.find_copies(hierarchy, tree_files, named, agreed=agreed)
             settings = [*(item.name for _, item in items if item.kind == "file"), *(tree_files or ())]
             deployment = await self._find_deployment(hierarchy, settings, scope)
         except OSError as error:
@@ -204,8 +207,7 @@ class NeedsCollector:
         self._deployments[name] = deployment
         known = {item.name for _, item in items} | set(tree_files or ())
         links = [link for link in deployment.links if link.path not in known]
-        current = await self._facts.fingerprints((item for _, item in items), scope)
-        values = await self._facts.to_legacy(current)
+        values = await self._facts.fingerprints((item for _, item in items), scope)
         for about, item in items:
             if item in values:
                 # The items of a kit that verifies its takeover are known not to move with the service.
@@ -218,27 +220,20 @@ class NeedsCollector:
                 expectations.setdefault(about, Expectations()).findings.append(finding)
         if notes := self._notes.get(hierarchy):
             expectations.setdefault(COMPARE, Expectations()).findings.extend(notes)
-        lease_ms = extended_lease_ms(self._node, hierarchy)
+        lease_ms = _extended_lease_ms(self._node, hierarchy)
         superseded = list(map(str, deployment.successors))
         selinux = await self.selinux.compute_digest()
-        corrections = self._find_corrections(fingerprints, current)
         return OwnerNeeds(
-            fingerprints, expectations, lease_ms, tree_files, superseded, links, selinux, corrections, copies
+            fingerprints,
+            expectations,
+            lease_ms,
+            tree_files,
+            superseded,
+            links,
+            selinux,
+            corrections=[],
+            copies=copies,
         )
-
-    def _find_corrections(
-        self, legacy: Sequence[Fingerprint], current: Mapping[Same, str]
-    ) -> list[Fingerprint] | None:
-        """Return the fingerprints that the current rule changes, or None if no peer knows that rule.
-
-        A request does not name its sender, so the reply serves both kinds of standby. An older one ignores
-        the corrections. The reply alone selects the rule, so no change of a version can mix the two.
-        """
-        if all(peer.vocabulary < CERTIFICATE_RULE_VERSION for peer in self._node.state.peers.values()):
-            return None
-        return [
-            replace(fact, value=current[fact.item()]) for fact in legacy if current[fact.item()] != fact.value
-        ]
 
     async def _find_deployment(self, name: HierarchyId, settings: Sequence[str], scope: Scope) -> Deployment:
         """Resolve the links that a hierarchy's units and settings name. May raise OSError."""
@@ -255,12 +250,8 @@ class NeedsCollector:
         uses = self._uses(name)
         return await self._disk.run(lambda: find_deployment(map(Path, settings), uses, scope, instances))
 
-    async def _handle_fingerprints_request(self, name: str) -> list[Fingerprint]:
-        """Handle the request of a standby of an earlier release, which can compare only fingerprints."""
-        return (await self._handle_needs_request(name)).fingerprints
 
-
-def extended_lease_ms(node: Node, name: HierarchyId) -> int:
+def _extended_lease_ms(node: Node, name: HierarchyId) -> int:
     """Return how long a candidate would wait for the arbiter's extended lease, or 0 if there is none."""
     election = node.state.quorum.seats.get(name)
     record = election.arbiter.record if election is not None else None

@@ -23,14 +23,14 @@ _PER_HOST = re.compile(
     r"|/etc/(machine-id|hostname|hosts|mailname|resolv\.conf|fstab|crypttab|mtab|passwd|group|g?shadow)"
     r"|/etc/mysql/debian\.cnf|/etc/postgresql/.*/start\.conf|.*/ssl-cert-snakeoil\.\w+|.*/zz-kagemusha-.*"
 )
-# Unlike those files, these count within a compared directory, where agents of 0.4.0 expect them.
+# Unlike those files, these count within a compared directory, and stored digests include them.
 _HOST_CERTIFICATE = re.compile(r"/etc/pki/tls/(certs|private)/localhost\.\w+")
 # Running programs leave these files beside the configuration.
 _PRODUCT = re.compile(
     r".*\.(sw[op]|log|pid|lock|db|before-kagemusha)"
     r"|\.git|\.svn|__pycache__|\.kagemusha-new|\.?kagemusha-leftovers"
 )
-# Releases up to 0.6.0 omit these names from every listing and digest, so the list cannot change.
+# Peers and stored digests omit these names from every listing, so the list cannot change.
 # `agent.runtime.comparison.spares` decides whether a copy with any name matters.
 _BACKUP = re.compile(r".*(~|\.(bak|old|orig|(dpkg|ucf)-\w+|rpm(new|save|orig)))")
 # These entries of /etc configure the host, or a library that many of its programs use.

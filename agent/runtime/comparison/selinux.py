@@ -17,7 +17,6 @@ from agent.comm.rpc import EMPTY, Method, PeerRpc, PeerUnavailableError, compres
 from agent.core.ids import NodeId
 from agent.core.node import Node
 from agent.core.phrases import Phrase, message
-from agent.core.protocol_version import SELINUX_VERSION
 from agent.executor.check_runner import own_finding
 from agent.runtime.comparison.scope import Scope
 from agent.runtime.comparison.selinux_settings import (
@@ -72,14 +71,10 @@ class SelinuxCheck:
         """Return the digest with which a standby can tell that it has the same settings."""
         return (await self.reader.read()).compute_digest()
 
-    async def compare(
-        self, owner: NodeId, name: str, digest: str, *, scope: Scope, has_new_defaults: bool
-    ) -> list[Finding]:
+    async def compare(self, owner: NodeId, name: str, digest: str, *, scope: Scope) -> list[Finding]:
         """Return the findings about this standby of the hierarchy `name`. `digest` is the owner's."""
         if scope.accepts(ACCEPT_PATH):
             return []
-        if note := await self.describe_earlier_release(owner):
-            return [Finding(note, "", note=True)]
         ours = await self.reader.read()
         theirs = ours if digest else Settings()  # Equal settings may still lack persistence.
         try:
@@ -88,22 +83,13 @@ class SelinuxCheck:
         except PeerUnavailableError as error:
             theirs = Settings(mode="", error=str(error))
         sides = Side(owner, theirs), Side(self._node.state.me, ours)
-        return describe_differences(*sides, name, scope=scope, has_new_defaults=has_new_defaults)
-
-    async def describe_earlier_release(self, peer: NodeId) -> str:
-        """Return a note if this host has SELinux and the peer cannot compare it, and otherwise ""."""
-        state = self._node.state.peers.get(peer)
-        if state is None or state.vocabulary >= SELINUX_VERSION or not await self.compute_digest():
-            return ""
-        return f"the SELinux settings were not compared, because {peer} runs a release before 0.6.0"
+        return describe_differences(*sides, name, scope=scope)
 
     async def _handle_request(self, _request: None) -> Settings:
         return await self.reader.read()
 
 
-def describe_differences(
-    owner: Side, standby: Side, hierarchy: str, *, scope: Scope, has_new_defaults: bool
-) -> list[Finding]:
+def describe_differences(owner: Side, standby: Side, hierarchy: str, *, scope: Scope) -> list[Finding]:
     """Return a finding for each setting that differs or is unknown, unless `scope` accepts it."""
     may_enforce = standby.settings.mode == "" or _enforces(standby.settings)
     accept = f"`kage ready {hierarchy} --accept {ACCEPT_PATH}"
@@ -112,8 +98,7 @@ def describe_differences(
         if settings.error:
             problem = message("selinux-unknown", node=node, why=settings.error)
             finding = own_finding(problem, f"repair that, or omit the comparison with {accept}`")
-            is_doubt = may_enforce and has_new_defaults
-            findings.append(replace(finding, certain=not is_doubt, note=not is_doubt))
+            findings.append(replace(finding, certain=not may_enforce, note=not may_enforce))
     differences = [
         difference
         for difference in find_differences(owner, standby)

@@ -29,7 +29,7 @@ class Copies(msgspec.Struct, frozen=True, omit_defaults=True):
     """The files in one node's compared directories that are named like copies."""
 
     spares: dict[str, str] = {}  # the result of `find_spares`
-    backups: dict[str, str] = {}  # the fingerprints of the files that a listing for 0.6.0 omits
+    backups: dict[str, str] = {}  # the fingerprints of the files that a listing omits for their names
 
     def list_included_backups(self) -> list[str]:
         """Return the files that the settings select, although they are named like backups."""

@@ -22,7 +22,6 @@ from agent.comm.rpc import PeerRpc, PeerUnavailableError
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.node import Node
 from agent.core.phrases import Phrase, message
-from agent.core.protocol_version import ESSENTIALS_VERSION, USED_PATHS_VERSION
 from agent.executor.check_runner import own_finding
 from agent.runtime.comparison.discovery import PACKAGED_CODE, packages_of
 from agent.runtime.comparison.links import find_named_paths
@@ -116,8 +115,7 @@ class EssentialsCheck:
         return found
 
     async def _check(self, owner: NodeId, name: HierarchyId, needs: OwnerNeeds, *, is_fresh: bool) -> _Found:
-        peer = self._node.state.peers.get(owner)
-        if peer is None or peer.vocabulary < ESSENTIALS_VERSION or not self._host.has_essentials(name):
+        if not self._host.has_essentials(name):
             return []
         try:
             async with self._slots:
@@ -128,8 +126,7 @@ class EssentialsCheck:
                     found = await self._check_units(owner, name, essentials, needs)
                 found += await self._check_accounts(owner, essentials, needs)
                 found += await self._check_code(owner, name, essentials, needs)
-                if peer.vocabulary >= USED_PATHS_VERSION:
-                    found += await self._check_used(owner, name, essentials, needs, found=found)
+                found += await self._check_used(owner, name, essentials, needs, found=found)
                 return found
         except (PeerUnavailableError, *QUERY_ERRORS) as error:
             return [("", doubt(f"cannot check what the application needs on {owner}: {error}"))]

@@ -37,7 +37,7 @@ class FileRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A request to a standby. The other actions take a difference that the latest `compare` has reported.
 
     `overwrite` is a `copy` that also discards a change that was made on an owner, and `copy-back` copies the
-    standby's file to the owner. Both need release 0.6.0.
+    standby's file to the owner.
     """
 
     action: Literal["compare", "read", "copy", "overwrite", "copy-back"]
@@ -85,7 +85,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     discovered: list[str] = []
     files: dict[str, FileState] = {}
     accounts: list[tuple[Literal["user", "group"], str, str]] = []  # the kind, name and fingerprint
-    survey: Survey | None = None  # Release 0.4.0 sends none.
+    survey: Survey | None = None  # None only beside an error.
     notes: list[str] = []  # the risks that only the owner can see
     images: list[Image] = []  # the container images that the units run
 

@@ -20,7 +20,6 @@ from msgspec.structs import replace
 
 from agent.comm.rpc import Method, PeerUnavailableError, compressed, json_of
 from agent.core.ids import HierarchyId, NodeId
-from agent.core.protocol_version import SEARCH_VERSION
 from agent.runtime.comparison.scope import Scope
 from agent.runtime.context import ServiceContext
 from agent.services.config_files import survey
@@ -118,9 +117,9 @@ class FileSearch:
     async def fetch_manifest(
         self, owner: NodeId, name: HierarchyId, whole: Method[str, Manifest]
     ) -> Manifest:
-        """Return the owner's manifest, with the method `whole` unless both nodes take part in a search."""
+        """Return the owner's manifest, with the method `whole` unless the call is part of a search."""
         search = _current.get()
-        if search is None or self._context.cluster.protocol_version(owner) < SEARCH_VERSION:
+        if search is None:
             return await self._context.rpc.call(owner, whole, name)
         key = owner, survey.exclusions_of(survey.ETC, self.scope_of(name))
         request = SharedManifestRequest(search.search_id, name, has_etc=key in search.received)
@@ -135,8 +134,6 @@ class FileSearch:
         context = self._context
         if node == context.me:
             return await self._handle_search_request(request)
-        if context.cluster.protocol_version(node) < SEARCH_VERSION:
-            return await self._compare_each(node, request)
         try:
             async with asyncio.timeout(request.budget_s + REPLY_MARGIN_S):
                 return await context.rpc.call(node, SEARCH, request)
@@ -144,21 +141,20 @@ class FileSearch:
             report = FileReport(error=str(error) or _OUT_OF_TIME)
             return {name: describe_report(name, report) for name in request.hierarchies}
 
-    async def _compare_each(self, node: NodeId, request: SearchRequest) -> dict[str, list[str]]:
+    async def _compare_each(self, request: SearchRequest) -> dict[str, list[str]]:
         notes = {name: describe_report(name, FileReport(error=_OUT_OF_TIME)) for name in request.hierarchies}
         with suppress(TimeoutError):
             async with asyncio.timeout(request.budget_s):
                 for name in request.hierarchies:
-                    report = await self._submit(node, FileRequest("compare", name))
-                    reported = self._list_reported(name) if node == self._context.me else ()
-                    notes[name] = describe_report(name, report, reported)
+                    report = await self._submit(self._context.me, FileRequest("compare", name))
+                    notes[name] = describe_report(name, report, self._list_reported(name))
         return notes
 
     async def _handle_search_request(self, request: SearchRequest) -> dict[str, list[str]]:
         token = _current.set(_Search(request.search_id))
         try:
             with self._surveyor.sharing(request.search_id):
-                return await self._compare_each(self._context.me, request)
+                return await self._compare_each(request)
         finally:
             _current.reset(token)
 

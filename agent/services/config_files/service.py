@@ -20,7 +20,6 @@ from agent.comm.rpc import Method, PeerUnavailableError, compressed, json_of
 from agent.core.effects import Kind, Severity
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.phrases import message
-from agent.core.protocol_version import COMPARISON_VERSION, HISTORY_VERSION, SURVEY_VERSION
 from agent.executor.data_placement import resolve
 from agent.i18n import in_english
 from agent.runtime.application_files import ApplicationFiles
@@ -47,7 +46,7 @@ from agent.services.config_files.messages import (
     ReturnedFile,
 )
 from agent.services.config_files.search import FileSearch
-from agent.services.config_files.surveyor import Surveyor, describe_earlier_release
+from agent.services.config_files.surveyor import Surveyor
 from agent.system.blocking import DiskRunner
 from recovery_kits.contract import CommandFailed, Same
 
@@ -95,29 +94,16 @@ class ConfigFiles:
         if node == self._context.me:
             return await self._handle_request(request)
         try:
-            self._require_support(node)
-            if request.action in {"overwrite", "copy-back"}:
-                self._require_history(node)
-            report = await self._context.rpc.call(node, REQUEST, request)
+            self._require_available(node)
+            return await self._context.rpc.call(node, REQUEST, request)
         except _ERRORS as error:
             return FileReport(error=describe_error(error))
-        if request.action == "compare" and self._context.cluster.protocol_version(node) < SURVEY_VERSION:
-            report.notes.append(describe_earlier_release(node))
-        return report
 
-    def _require_support(self, node: NodeId) -> None:
+    def _require_available(self, node: NodeId) -> None:
         if node not in self._context.peers:
             raise ValueError(f"{node} is not a voting node")
         if reason := self._context.rpc.unavailable_reason(node):
             raise PeerUnavailableError(f"{node}: {reason}")
-        if self._context.cluster.protocol_version(node) < COMPARISON_VERSION:
-            raise ValueError(f"{node} runs 0.3.0 or an earlier release; upgrade it")
-
-    def _require_history(self, node: NodeId) -> None:
-        if self._context.cluster.protocol_version(node) < HISTORY_VERSION:
-            raise ValueError(
-                f"{node} runs 0.5.0 or an earlier release; upgrade it, or copy the file with scp -p"
-            )
 
     def _basis(self, name: HierarchyId) -> tuple[NodeId, str]:
         """Return the owner and the configuration's digest. Raise ValueError unless this node is a standby."""
@@ -129,7 +115,7 @@ class ConfigFiles:
             raise ValueError(f"{context.me} is not a standby of {name}")
         if owner is None:
             raise ValueError(f"{name} has no owner to compare this standby with")
-        self._require_support(owner)
+        self._require_available(owner)
         return owner, context.config.digest
 
     async def _handle_request(self, request: FileRequest) -> FileReport:
@@ -266,7 +252,6 @@ class ConfigFiles:
         """Have the owner replace its file with this standby's."""
         path = difference.path
         owner = self._require_compared(name, difference)
-        self._require_history(owner)
         _require_whole_file(difference)
         source = await self._read_with_package(name, path)
         if len(source.content) > MAX_FILE_BYTES:

@@ -71,7 +71,7 @@ class Surveyor:
     ) -> tuple[list[Difference], list[str]]:
         """Return the differences beyond the manifest's own files, and notes on what was not compared."""
         if (theirs := manifest.survey) is None:
-            return [], [describe_earlier_release(owner)]
+            return [], []
         ours = await self.take(theirs.entries, self._files.scope(name))
         known = {*manifest.files, *(difference.path for difference in found)}
         required = list(filter(is_required, self._context.config.uses.get(name, ())))
@@ -104,8 +104,3 @@ class Surveyor:
             )
         except OSError as error:
             return [f"cannot search the data for the name of {self._context.me}: {describe_error(error)}"]
-
-
-def describe_earlier_release(node: NodeId) -> str:
-    """Return the note for a node that takes no survey."""
-    return f"the rest of /etc is not compared, because {node} runs release 0.4.0"

@@ -59,7 +59,6 @@ class TextCluster(Cluster):
 
     def __init__(self, root):
         self.root, self.units, self.run = root, {}, Mock()
-        self.new_hierarchy_keys = {}
         text = TEXT + BIND.replace("NAME", "files") + BIND.replace("NAME", "more") + ADDRESS
         self.text, self.await_in_service = text.replace("ROOT", str(root)), Mock()
 

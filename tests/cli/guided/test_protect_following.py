@@ -8,7 +8,6 @@ import msgspec
 import pytest
 
 from agent.cli.guided.protect import following, tables
-from agent.cli.guided.steps import StepError
 from agent.cli.parser import parse_arguments
 from agent.services.hosts import guided_runs
 from agent.services.hosts.messages import Protect
@@ -21,7 +20,6 @@ class FakeCluster:
         (folder / "key").write_text("-----BEGIN PRIVATE KEY-----")
         (folder / "password").write_text("secret")
         self.options = parse_arguments(["protect", "app", *arguments])
-        self.new_hierarchy_keys = {"defaults": "0.6"}
         self.text = f'[hierarchy.app]\nuses = ["{LIVE}", "{folder}/key", "{folder}/password"]\n'
 
     def hierarchy(self, name):
@@ -50,13 +48,6 @@ def test_only_the_negative_option_turns_the_key_off(tmp_path, arguments, follows
     assert cluster.hierarchy("app")["follow"] is follows
     assert following.plan_steps(cluster, "app") == []
     assert tables.command_line(cluster.options).split() == ["kage", "protect", "app", *arguments]
-
-
-def test_option_is_refused_while_a_node_runs_an_earlier_release(tmp_path):
-    cluster = FakeCluster(tmp_path, ["--follow"])
-    cluster.new_hierarchy_keys = {}
-    with pytest.raises(StepError, match="on every node"):
-        following.plan_steps(cluster, "app")
 
 
 @pytest.mark.parametrize(

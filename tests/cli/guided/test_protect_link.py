@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 import socket
-import tomllib
 from pathlib import Path
 from unittest.mock import AsyncMock
 
@@ -24,12 +23,11 @@ from tests.kits.ip.conftest import in_namespace, network_namespace
 from tests.support.virtual_cluster import cluster_toml
 
 TARGET = HostPort("10.0.1.9", 443)
-NEW = 'defaults = "0.6"'
 
 
-def config_text(keys="", paths=2):
+def config_text(paths=2):
     return cluster_toml("ab", paths=paths).partition("[hierarchy.")[0] + (
-        f'[hierarchy.app]\nnodes = ["a", "b"]\n{keys}\n'
+        '[hierarchy.app]\nnodes = ["a", "b"]\n'
         '[hierarchy.app.resource.app-ip]\nkit = "ip"\naddress = "10.9.9.9/32"\ndevice = "auto"\n'
     )
 
@@ -38,9 +36,9 @@ def load(text):
     return parse(text, Path("cluster.toml"), kits())
 
 
-def plan(text, name="app", new_keys=NEW):
+def plan(text, name="app"):
     cluster = Cluster.__new__(Cluster)
-    vars(cluster).update(text=text, me="a", new_hierarchy_keys=tomllib.loads(new_keys))
+    vars(cluster).update(text=text, me="a")
     return plan_link(cluster, name)
 
 
@@ -53,21 +51,19 @@ def found(monkeypatch):
 
 @pytest.mark.usefixtures("found")
 def test_link_is_added_once_and_only_with_a_second_path():
-    text = config_text(NEW)
+    text = config_text()
     (step,), notes = plan(text)
     parameters = load(text + step.detail).resources["app-link"].parameters["b"]
     assert (parameters.reach, parameters.comm_path, notes) == ((TARGET,), "net1", [])
     assert plan(text, "new")[0]
-    assert plan(text + step.detail) == plan(config_text(NEW, paths=1)) == ([], [])
+    assert plan(text + step.detail) == plan(config_text(paths=1)) == ([], [])
     with pytest.raises(ConfigError, match="unknown comm path"):
         load(text + step.detail.replace("net1", "net3"))
 
 
-def test_existing_hierarchy_older_cluster_and_lack_of_targets_get_a_note(found):
-    for steps, (note,) in (plan(config_text()), plan(config_text(), "new", new_keys="")):
-        assert (steps, f'reach = ["{TARGET}"]' in note) == ([], True)
+def test_lack_of_targets_gets_a_note(found):
     found.clear()
-    steps, (note,) = plan(config_text(NEW))
+    steps, (note,) = plan(config_text())
     assert (steps, "HOST:PORT" in note) == ([], True)
 
 
@@ -90,7 +86,7 @@ def test_link_watches_the_comm_path_on_the_device_of_the_address(monkeypatch, de
     monkeypatch.setattr(
         client_interface, "device_with_address", lambda address: f"eth{address.split('.')[2]}"
     )
-    text = config_text(NEW).replace('"auto"', f'"{device}"')
+    text = config_text().replace('"auto"', f'"{device}"')
     tables = [step.detail for step in plan(text)[0]]
     notes = asyncio.run(client_interface.describe_missing_links(load(text), "a"))
     for texts in (tables, notes):

@@ -42,7 +42,6 @@ class FakeCluster(Cluster):
         }
         client: Any = SimpleNamespace(mirror=lambda _tag: SimpleNamespace(nodes=nodes, in_sync=[]))
         self.client, self.outdated = client, []
-        self.new_hierarchy_keys = {"defaults": "0.6"}
 
     def change_host(self, node: str, request: HostRequest) -> HostReport:
         return HostReport()

@@ -225,17 +225,12 @@ def test_doctor_estimates_full_resync_in_a_note(file, monkeypatch, capsys):
     assert "copies 600 MiB in about 10 min at 1.0 MiB/s" in capsys.readouterr().out
 
 
-def test_doctor_recommends_new_defaults_in_a_note_until_they_are_set(file, monkeypatch, capsys):
+def test_doctor_does_not_advise_the_key_defaults(file, monkeypatch, capsys):
     monkeypatch.setattr(doctor, "run_host_checks", AsyncMock(return_value=([], [])))
     monkeypatch.setattr(doctor, "run_checks", AsyncMock(return_value=[]))
     command = ["--config", str(file), "doctor", "--node", "db-01"]
     assert main(command) == exits.OK
-    assert 'defaults = "0.7"' in capsys.readouterr().out
-    original = file.read_text()
-    for value, is_recommended in (("0.6", True), ("0.7", False)):
-        file.write_text(original.replace("\nnodes = ", f'\ndefaults = "{value}"\nnodes = '))
-        assert main(command) == exits.OK
-        assert ('defaults = "0.7"' in capsys.readouterr().out) is is_recommended
+    assert "defaults" not in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(("outcome", "code"), [("unknown", exits.OK), ("problem", exits.REFUSED)])

@@ -40,7 +40,6 @@ from agent.cli.ui.sentences import Sentence
 from agent.config.definition import read_definition
 from agent.config.errors import ConfigError
 from agent.config.load import digest_of, parse
-from agent.config.tables import new_hierarchy_keys
 from agent.core import legacy_text
 from agent.core.ids import NodeId, Tag
 from agent.core.phrases import message
@@ -169,13 +168,6 @@ class Cluster:
             if node.name in nodes and node.standing == "never-heard":
                 raise StepError(f"the witness {node.name} has not joined yet", "run `sudo kage join` there")
         return nodes
-
-    @cached_property
-    def new_hierarchy_keys(self) -> dict[str, str]:
-        """Return those keys of a new hierarchy that every node can read."""
-        if self.outdated:
-            return {}
-        return new_hierarchy_keys(self.client.host(self.me, Inspect(hierarchy=_TRIAL)).protocol_version)
 
     @cached_property
     def outage(self) -> Outage:

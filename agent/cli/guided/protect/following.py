@@ -14,10 +14,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from agent.cli import exits
 from agent.cli.guided.protect import tables
 from agent.cli.guided.protect.cluster import Cluster
-from agent.cli.guided.steps import Step, StepError
+from agent.cli.guided.steps import Step
 from agent.cli.ui.sentences import Sentence
 from agent.cli.ui.terminal import print_line, read_line
 from agent.config.toml.editor import TomlEditor
@@ -29,16 +28,12 @@ from agent.services.config_files.follow.staging import list_paths
 
 
 def plan_steps(cluster: Cluster, name: str) -> list[Step]:
-    """Return the step for `--follow` or `--no-follow`. Raise StepError if a node does not know the key."""
+    """Return the step for `--follow` or `--no-follow`."""
     if cluster.options.follow is False and (cluster.hierarchy(name) or {}).get("follow"):
         summary = Sentence(message("step-no-follow", name=name))
         return [Step(summary, partial(_disable, cluster, name))]
     if not cluster.options.follow:
         return []
-    if not _is_supported(cluster):
-        text = Sentence(message("mistake-needs-upgrade"), cli="--follow needs release 0.6.0 on every node")
-        hint = Sentence(message("hint-upgrade"), cli="upgrade every node, or omit --follow")
-        raise StepError(text, hint, exits.USAGE, field="follow")
     table = cluster.hierarchy(name) or {}
     proposed = propose_entries(table)
     detail = Sentence(message("step-follow-adds", files=proposed or message("step-follow-certificates")))
@@ -72,7 +67,7 @@ def offer(cluster: Cluster, name: str) -> None:
     if not is_undecided(cluster.options):
         return
     table = cluster.hierarchy(name) or {}
-    if "follow" in table or not _is_supported(cluster):
+    if "follow" in table:
         return
     proposed = propose_entries(table)
     included = f", including {', '.join(proposed)}," if proposed else ""
@@ -103,10 +98,6 @@ def _holds_credentials(entry: Path) -> bool:
         return True
     files = entry.parent.glob("*") if entry.name == TREE else [entry]
     return any(file.is_file() and not always_differs(file) and is_credential(file) for file in files)
-
-
-def _is_supported(cluster: Cluster) -> bool:
-    return bool(cluster.new_hierarchy_keys)  # The key `defaults` is as recent as `follow`.
 
 
 def _enable(cluster: Cluster, name: str) -> None:

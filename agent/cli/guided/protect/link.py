@@ -20,7 +20,7 @@ _COMMENT = "# Moves the service if its node loses this comm path, and no longer 
 
 
 def plan_link(cluster: Cluster, name: str) -> tuple[list[Step], list[str]]:
-    """Return the step that adds the resource to a hierarchy with new defaults, or else a note."""
+    """Return the step that adds the resource to a hierarchy, or a note if that is impossible."""
     if not describe_unwatched_interface(cluster, name):
         return [], []
     config = parse(cluster.text, Path("the active configuration"), kits(), None)
@@ -28,9 +28,8 @@ def plan_link(cluster: Cluster, name: str) -> tuple[list[Step], list[str]]:
     if (path := client_interface.find_client_path(config, name, me)) is None:
         return [], []
     targets = asyncio.run(client_interface.find_targets(config, me, path))
-    is_new = name in config.with_new_defaults if cluster.hierarchy(name) else cluster.new_hierarchy_keys
     tag = client_interface.link_tag(name)
-    if not (is_new and targets) or tag in cluster.tags():
+    if not targets or tag in cluster.tags():
         return [], [client_interface.describe_missing_link(name, path, targets)]
     table = f"\n{_COMMENT}\n{client_interface.render_table(name, path, targets)}"
     add = partial(add_resources, cluster, name, table, [tag])

@@ -255,7 +255,7 @@ class Procedure:
     def _unit_tables(self) -> str:
         header = ""
         if not (self._existing or self._storage):
-            header = tables.hierarchy_table(self._name, self._nodes, **self._cluster.new_hierarchy_keys)
+            header = tables.hierarchy_table(self._name, self._nodes)
         return header + self._application.mount_tables() + self._application.unit_tables()
 
     def _with_compared(self, text: str) -> str:

@@ -3,7 +3,7 @@
 Invariants:
 - The application is restarted only after the operator has agreed to exactly that on a terminal.
 - No entry is removed, and none returns that the operator has removed in a version of the stored history.
-- An unattended run needs `--yes` and a hierarchy with the defaults of 0.6.0. Otherwise, it prints a note.
+- An unattended run needs `--yes`. Otherwise, it prints a note.
 """
 
 from __future__ import annotations
@@ -28,7 +28,6 @@ from agent.cli.guided.protect.engines import ENGINES
 from agent.cli.guided.protect.graph import UnitGraph
 from agent.cli.guided.steps import Step, StepError
 from agent.cli.ui.sentences import Sentence
-from agent.config.tables import ORIGINAL_DEFAULTS
 from agent.core.phrases import message
 from agent.runtime.comparison.links import find_deployment
 from agent.runtime.comparison.scope import Scope, selects
@@ -65,19 +64,16 @@ def extend_plan(cluster: Cluster, plan: Plan) -> Plan:
         return replace(plan, notes=[*plan.notes, *notes])
     listing = ", ".join(entries)
     edit = partial(tables.with_entries, hierarchy=name, key="uses", entries=entries)
-    if not (_may_change(cluster.options, table) and cluster.preview(edit(cluster.text)).accepted):
+    if not (_may_change(cluster.options) and cluster.preview(edit(cluster.text)).accepted):
         notes.append(f"{name} also uses {listing}, which you can add to `uses` with `kage config edit`.")
         return replace(plan, notes=[*plan.notes, *notes])
     step = Step(Sentence(message("step-uses", files=entries, name=name)), partial(cluster.change, edit))
     return replace(plan, steps=[*plan.steps, step], notes=[*plan.notes, *notes])
 
 
-def _may_change(options: Namespace, table: Table) -> bool:
+def _may_change(options: Namespace) -> bool:
     """Return whether the plan may get a step. A script without `--yes` could not confirm one."""
-    if sys.stdin.isatty() and not (options.yes or options.json):
-        return True
-    has_new_defaults = table.get("defaults", ORIGINAL_DEFAULTS) != ORIGINAL_DEFAULTS
-    return bool((options.yes or options.dry_run) and has_new_defaults)
+    return bool(options.yes or options.dry_run or (sys.stdin.isatty() and not options.json))
 
 
 def _list_units(cluster: Cluster, name: str) -> list[Unit]:

@@ -294,7 +294,7 @@ class Storage:
         filesystem = {"kit": "filesystem", "depends_on": [self._tag], "device": f"/dev/md/{name}"}
         filesystem |= {"mount_point": str(mount_point(name)), "type": self._type}
         return (
-            tables.hierarchy_table(name, self._cluster.nodes, **self._cluster.new_hierarchy_keys)
+            tables.hierarchy_table(name, self._cluster.nodes)
             + tables.resource_table(name, self._tag, "Replicates every write to the standbys' disks.", mirror)
             + tables.resource_table(name, self.filesystem_tag, "Mounted on the active node only.", filesystem)
         )

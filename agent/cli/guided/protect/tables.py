@@ -30,12 +30,12 @@ _MAX_MIRROR_NAME_LENGTH = 31
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
-def hierarchy_table(name: str, nodes: Sequence[str], **keys: str) -> str:
+def hierarchy_table(name: str, nodes: Sequence[str]) -> str:
     """Return the table of a new hierarchy."""
     comment = (
         "Added by `kage protect`. These resources run together on one of the nodes, preferably the first."
     )
-    return _table(comment, ("hierarchy", name), {"nodes": list(nodes), **keys})
+    return _table(comment, ("hierarchy", name), {"nodes": list(nodes)})
 
 
 def resource_table(hierarchy: str, tag: str, comment: str, keys: Mapping[str, object]) -> str:

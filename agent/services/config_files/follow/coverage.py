@@ -41,9 +41,8 @@ from agent.services.config_files.messages import MAX_FILE_BYTES, FileState
 ETC = Path("/etc")
 MAX_INCLUDE_DEPTH = 4  # the length of a chain of settings that name each other
 _COMMENT = re.compile(rb"^[ \t]*[#;].*|[ \t]#.*", re.MULTILINE)
-_PATH = re.compile(r"""(?<![^\s"'=,(])(?:/[\w.@+-]+){2,}""")
-# This also finds a path behind any punctuation, as in `</etc/a/key`, `regexp:/etc/a/map` or `file:///etc/a/b`.
-_EMBEDDED_PATH = re.compile(r"(?:(?<![\w./*~})\]@+-])|(?<=://))(?:/[\w.@+-]+){2,}")
+# A path may follow any punctuation, as in `</etc/a/key`, `regexp:/etc/a/map` or `file:///etc/a/b`.
+_PATH = re.compile(r"(?:(?<![\w./*~})\]@+-])|(?<=://))(?:/[\w.@+-]+){2,}")
 _COMPILED = (".db", ".lmdb", ".cdb")  # The application reads a table that each host compiles from the file.
 # These directories of the host also hold files of single applications.
 _SHARED = re.compile(r"/etc/(letsencrypt|ssl|pki|default|sysconfig|systemd/system)/.*")
@@ -67,12 +66,7 @@ class Sources(NamedTuple):
     declared: Sequence[Path]  # by the units, their packages and the kits
     listings: Sequence[Path]  # the kits' glob patterns
     used: Sequence[Path]
-    observed: Sequence[Path] | None = None  # the key `uses`, or None if only the files above may follow
-
-    @property
-    def has_0_7_defaults(self) -> bool:
-        """Return whether the hierarchy has opted in to more files than release 0.6.0 considers."""
-        return self.observed is not None
+    observed: Sequence[Path]  # the key `uses`
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -108,7 +102,7 @@ class Coverage:
         return [
             path
             for path in paths
-            if selects(self.sources.observed or (), path) and not os.path.lexists(path)
+            if selects(self.sources.observed, path) and not os.path.lexists(path)
             if not (scope.accepts(path) or scope.moves(Path(path)))
         ]
 
@@ -118,7 +112,7 @@ class Coverage:
         if declaring := [reader for reader in readers if selects(reader.entries, path)]:
             return declaring
         is_offered = path in self.offered or (
-            path not in self.covered and selects(self.sources.observed or (), path)
+            path not in self.covered and selects(self.sources.observed, path)
         )
         if is_offered and (presumed := self._presume_readers(path)):
             return presumed
@@ -173,9 +167,8 @@ def survey(sources: Sources, scope: Scope) -> Coverage:
     listed = [file for pattern in sources.listings for file in pattern.parent.glob(pattern.name)]
     named = set(scope.expand(sources.named))
     candidates = named.union(scope.expand([*sources.declared, *listed]))
-    if sources.has_0_7_defaults:
-        copies = find_copies(candidates, [*sources.named, *sources.declared], (), scope)
-        candidates.update(copies.list_included_backups())
+    copies = find_copies(candidates, [*sources.named, *sources.declared], (), scope)
+    candidates.update(copies.list_included_backups())
     files = _stamp_all(path for path in candidates if not is_distributed(path))
     mentions = dict[str, Collection[str]]()
     for path in files:
@@ -187,11 +180,9 @@ def survey(sources: Sources, scope: Scope) -> Coverage:
             and _is_copyable(path, content)
             and _is_own(path, sources, is_pem=state.is_pem)
         ):
-            mentions[path] = find_paths(extract_settings(state, content), embedded=sources.has_0_7_defaults)
+            mentions[path] = find_paths(extract_settings(state, content))
     covered = set(mentions)
-    offered = dict[str, bool]()
-    if sources.observed is not None:
-        offered = _offer_settings(sources.observed, scope, mentions, stamps)
+    offered = _offer_settings(sources.observed, scope, mentions, stamps)
     referenced = _find_referenced({path for paths in mentions.values() for path in paths})
     needed = {*candidates, *offered, *scope.expand([*sources.used, *referenced])}
     needed.update(
@@ -241,7 +232,7 @@ def _offer_settings(
             if is_setting(Path(path), scope, ETC):
                 state, content = disk.read_file(Path(path), scope)
                 if state and _is_copyable(path, content):
-                    mentions[path] = find_paths(extract_settings(state, content), embedded=True)
+                    mentions[path] = find_paths(extract_settings(state, content))
                     stamps.update(stamp)
                     offered[path] = selects(trees, path)
                     naming.append(path)
@@ -261,13 +252,9 @@ def extract_settings(state: FileState | None, content: bytes) -> bytes:
     return without_pem_blocks(content) if state and state.is_pem else content
 
 
-def find_paths(content: bytes, *, embedded: bool = False) -> set[str]:
-    """Return the absolute paths that a configuration file names outside its comments.
-
-    With `embedded`, a path need not begin a word or a value.
-    """
-    pattern = _EMBEDDED_PATH if embedded else _PATH
-    return {os.path.normpath(path) for path in pattern.findall(without_comments(content))}
+def find_paths(content: bytes) -> set[str]:
+    """Return the absolute paths that a configuration file names outside its comments."""
+    return {os.path.normpath(path) for path in _PATH.findall(without_comments(content))}
 
 
 def without_comments(content: bytes) -> str:
@@ -300,7 +287,7 @@ def _find_referenced(names: Iterable[str]) -> Iterator[Path]:
 
 def _is_own(path: str, sources: Sources, *, is_pem: bool = False) -> bool:
     """Return whether a file belongs to the application, and neither to the host nor to a package's code."""
-    if is_distributed(path) or (always_differs(path) and not (sources.has_0_7_defaults and is_backup(path))):
+    if is_distributed(path) or (always_differs(path) and not is_backup(path)):
         return False
     declarations = (sources.listings, *(reader.entries for reader in sources.readers))
     if not is_host_wide(Path(path)) or any(selects(entries, path) for entries in declarations):

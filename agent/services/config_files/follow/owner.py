@@ -202,7 +202,7 @@ class SettingsOwner:
             declared=[*(entry for reader in readers for entry in reader.entries), *settings],
             listings=[Path(item.name) for item in items if item.kind == "listing"],
             used=[*used, *files, *(Path(item.name) for item in items if item.kind in {"link", "program"})],
-            observed=used if name in config.with_0_7_defaults else None,
+            observed=used,
         )
 
     async def _current(self, query: Query) -> Coverage | None:

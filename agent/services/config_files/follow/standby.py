@@ -361,7 +361,7 @@ def _describe_own_line(name: HierarchyId, path: str) -> str:
 def _find_missing(proof: Proof, paths: Sequence[str], arriving: Sequence[str], scope: Scope) -> list[str]:
     """Return the paths that only the new versions name, and that this host neither has nor receives."""
     current = b"\n".join(disk.read_file(Path(path), scope)[1] for path in paths)
-    already_named = coverage.find_paths(current, embedded=True)
+    already_named = coverage.find_paths(current)
     return sorted(
         {
             required
