@@ -41,6 +41,8 @@ ADDED_FIELDS = {
     "resource-activity": {"output"},
     "takeover-needs": {"directories"},
 }
+# The topics that the previous release sends only to peers of even earlier releases.
+RETIRED_TOPICS = {"relied-on"}
 ZLIB_HEADER = b"x"  # No JSON document begins with it.
 
 
@@ -65,6 +67,8 @@ def bodies() -> dict[str, bytes]:
     """Decode the recorded calls, and return their bodies under names such as "tasks response"."""
     found = {}
     for topic, call in recorded(PREVIOUS_RELEASE, "rpc.json")["calls"].items():
+        if topic in RETIRED_TOPICS:
+            continue
         (_, request), (_, response) = (
             decode_message(bytes.fromhex(call[part])) for part in ("request", "response")
         )
@@ -89,7 +93,7 @@ def test_formats_keep_their_schemas_and_decode_without_loss(commit: str) -> None
 
 
 def test_rpc_topics_keep_their_names() -> None:
-    assert set(recorded(PREVIOUS_RELEASE, "rpc.json")["calls"]) <= set(methods())
+    assert set(recorded(PREVIOUS_RELEASE, "rpc.json")["calls"]) - RETIRED_TOPICS <= set(methods())
 
 
 def test_rpc_methods_reproduce_recorded_bytes() -> None:

@@ -135,7 +135,7 @@ def _standby_view(
         _shortfall_view(found, needs_operator=_needs_operator(found, follows=follows))
         for found in check.shortfalls
     )
-    notes = list(map(_shortfall_view, check.noted)) or list(map(note_view, check.notes))
+    notes = list(map(_shortfall_view, check.noted))
     notes += [note_view(text, CheckId.UNPROVED) for text in check.unproved]
     return StandbyView(
         node=node,

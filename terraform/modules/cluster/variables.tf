@@ -94,7 +94,7 @@ variable "hierarchy" {
 }
 
 variable "defaults" {
-  description = "The release whose defaults the hierarchy uses, such as \"0.7\", or null for those of the earliest releases. No node may be older than that release."
+  description = "This variable has no effect, but a value is still written to cluster.toml. An agent of 0.7.0 obeys it, so leave it as it is while a node runs that release, or may return to it."
   type        = string
   default     = null
 
