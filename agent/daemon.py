@@ -28,7 +28,6 @@ from agent.config.resolve.workers import config_for_node, is_worker
 from agent.core.ids import NodeId
 from agent.executor.factory import KitCreationError
 from agent.reconfig.history import HISTORY_FILE, ConfigHistory
-from agent.reconfig.joint_restart import JointRestart
 from agent.reconfig.key_reload import KeyFile
 from agent.reconfig.reload import READ_TIMEOUT_S, Reloader
 from agent.reconfig.rolling_restart import RollingRestart
@@ -157,9 +156,7 @@ def build_reloader(agent: Agent, startup: StartupConfig | None = None) -> Reload
             arbiter=agent.external.arbiter,
         ),
         key_file=KeyFile(context, agent.comm, disk),
-        rolling_restart=RollingRestart(
-            context, agent.node, JointRestart(context, agent.node.context, agent), history
-        ),
+        rolling_restart=RollingRestart(context, agent.node, history, agent.stop),
         history=history,
         startup=startup,
     )

@@ -17,7 +17,7 @@ import asyncio
 import contextlib
 import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from types import MappingProxyType
 
@@ -57,7 +57,7 @@ from agent.core.events import Event, HeartbeatHeard, MessageHeard, PeerLeft, Rep
 from agent.core.ids import Instant, NodeId, PathId, later
 from agent.core.messages import Message, Reply, Report, RpcMessage, RpcRequest, RpcResponse
 from agent.core.model import Heartbeat
-from agent.core.protocol_version import CURRENT_VERSION, DATAGRAM_VERSION, NEW_MESSAGE_TYPES
+from agent.core.protocol_version import CURRENT_VERSION
 
 _GOODBYE_COUNT = 3  # A goodbye is not acknowledged, so it is sent several times.
 _GOODBYE_PAUSE_S = 0.02
@@ -93,7 +93,7 @@ class _Peer:
 class Comm:
     """The endpoint through which this node exchanges heartbeats, state reports and messages with its peers.
 
-    The caller may update `config_digest` and `text_digest` after a configuration reload. `runs_ms` is
+    The caller may update `config_digest` after a configuration reload. `runs_ms` is
     `Cluster.runs_ms`, which every heartbeat announces. `rpc_only_peers` has the addresses of the nodes with
     which this node exchanges RPC messages but no heartbeats. `replaced` is `Cluster.replaced`.
     """
@@ -115,7 +115,6 @@ class Comm:
     ) -> None:
         assert max(len(config_digest), len(version)) <= MAX_LABEL_LENGTH, (config_digest, version)
         self.me, self.config_digest = me, config_digest
-        self.text_digest = ""  # The digest of the configuration file's bytes, which earlier releases compare.
         self.incarnation = secrets.randbits(INCARNATION_BITS)
         self.keyring, self._heartbeat, self._version = keyring, heartbeat, version
         self._clock_ms, self._on_event, self._runs_ms = clock_ms, on_event, runs_ms
@@ -240,12 +239,7 @@ class Comm:
         """
         if to in self._rpc_only_peers:
             return ""
-        peer = self._peers[to]
-        if not peer.session.routes(self._clock_ms()):
-            return "the node is unreachable"
-        if (info := peer.info) is None or info.vocabulary < NEW_MESSAGE_TYPES[RpcRequest]:
-            return "the node's agent is an older version that does not support this request"
-        return ""
+        return "" if self._peers[to].session.routes(self._clock_ms()) else "the node is unreachable"
 
     def send_rpc(self, to: NodeId, message: RpcMessage) -> None:
         """Queue an RPC message, which has a lower priority than reports and core messages.
@@ -291,12 +285,9 @@ class Comm:
     async def find_dropped_size(self, peer: NodeId, path: PathId, timeout_s: float) -> int | None:
         """Send a packet as large as the MTU of both nodes allows, and return its size if the path drops it.
 
-        Return 0 if it arrives. Return None if the result is unknown, because even a small probe gets no reply
-        or the peer runs an earlier release.
+        Return 0 if it arrives. Return None if the result is unknown, because even a small probe gets no reply.
         """
-        if not self._accepts_datagrams(peer) or not (
-            mtu := await self._datagrams.probe(peer, path, timeout_s)
-        ):
+        if not (mtu := await self._datagrams.probe(peer, path, timeout_s)):
             return None
         if not (size := min(mtu, self._route_mtu(peer, path))):
             return None
@@ -328,16 +319,8 @@ class Comm:
         return True
 
     def peer_info(self) -> dict[NodeId, PeerInfo]:
-        """Return the agent details of each peer from which a heartbeat has been accepted.
-
-        If a peer of an earlier release reports this node's `text_digest`, the result shows `config_digest`
-        instead, so that identical configurations have identical digests.
-        """
-        return {
-            name: replace(info, config_digest=self.config_digest) if self._uses_text_digest(peer) else info
-            for name, peer in self._peers.items()
-            if (info := peer.info) is not None
-        }
+        """Return the agent details of each peer from which a heartbeat has been accepted."""
+        return {name: info for name, peer in self._peers.items() if (info := peer.info) is not None}
 
     @property
     def key_ids(self) -> tuple[bytes, ...]:
@@ -378,15 +361,10 @@ class Comm:
             self._heartbeat, [path.name for path in self._paths.values() if name in path.addresses]
         )
         fallback = Fallback(
-            is_supported=partial(self._accepts_datagrams, name),
             send=lambda message: self._datagrams.send(name, message),
             on_tcp_failure=self.tcp_failed.set,
         )
         return _Peer(session, self._create_outbox(name, lambda: session.routes(self._clock_ms()), fallback))
-
-    def _accepts_datagrams(self, name: NodeId) -> bool:
-        info = self._peers[name].info
-        return info is not None and info.vocabulary >= DATAGRAM_VERSION
 
     def _route_mtu(self, peer: NodeId, path: PathId) -> int:
         setup = self._paths[path]
@@ -406,13 +384,6 @@ class Comm:
             dial, routes, self._clock_ms, timeout_ms=timeout_ms, tally=self._tally, fallback=fallback
         )
 
-    def _uses_text_digest(self, peer: _Peer) -> bool:
-        """Return whether the peer runs an earlier release with a byte-identical configuration file.
-
-        Such a peer must be sent `text_digest`, or it would conclude that the configurations differ.
-        """
-        return peer.last_heartbeat is not None and peer.last_heartbeat[1].config_digest == self.text_digest
-
     def _build_heartbeat(
         self, name: NodeId, sequence: int, challenge: bytes, echoes: tuple[ChallengeEcho, ...]
     ) -> HeartbeatFrame:
@@ -423,7 +394,7 @@ class Comm:
             echoes=echoes,
             leaving=self._leaving,
             version=self._version,
-            config_digest=self.text_digest if self._uses_text_digest(peer) else self.config_digest,
+            config_digest=self.config_digest,
             known=peer.known_report,
             revision=self._report.revision if self._report is not None else None,
             report=self._embedded_report,

@@ -42,7 +42,6 @@ _Unacknowledged = deque[tuple[int, bytes]]  # The ID and the encoding of each me
 class Fallback(NamedTuple):
     """The datagram transport to one peer, which replaces TCP when that fails."""
 
-    is_supported: Callable[[], bool]
     send: Callable[[bytes], Awaitable[bool]]
     on_tcp_failure: Callable[[], None]
 
@@ -144,7 +143,7 @@ class PeerOutbox:
             else:
                 pending.append((self._message_id, encoded))
         if pending and (routes := self._routes()):
-            if self._fallback is not None and self._fallback.is_supported():
+            if self._fallback is not None:
                 await self._send_with_fallback(self._fallback, routes[0], pending, deadline)
             else:
                 await self._send_over_tcp(routes[0], pending, deadline)

@@ -14,13 +14,12 @@ from agent.core.authority.state import ElectionState
 from agent.core.deadlines import Deadlines
 from agent.core.effects import CancelAction, DurableState, Effect, PeerVersion
 from agent.core.enums import Fencing, PeerStanding, Quorum
-from agent.core.events import HeartbeatHeard
 from agent.core.ids import FOREVER, NEVER, ActionId, HierarchyId, Instant, NodeId, Tag, later
 from agent.core.initial_state import first_register, new_hierarchy_state
 from agent.core.liveness import Liveness
 from agent.core.messages import HierarchyReport, Register, Report, VoteRecord
 from agent.core.model import Cluster
-from agent.core.protocol_version import DEFINITION_VERSION, common_version
+from agent.core.protocol_version import common_version
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Activity, Goal, NodeState, RemovedHierarchy, ResourceRecord, RunningAction
 
@@ -138,11 +137,10 @@ class NodeContext:
         self._records = {
             spec.tag: record for machine in self.machines.values() for spec, record in machine.resources()
         }
-        has_versions = cluster.quorum is Quorum.MAJORITY and state.speaks >= DEFINITION_VERSION
         self.local_definitions = {
             spec.name: identity_conflicts.local_definition(spec)
             for spec in cluster.hierarchies
-            if has_versions and not spec.on_demand
+            if cluster.quorum is Quorum.MAJORITY and not spec.on_demand
         }
         # The number of resources that this node probes if it is a standby for all of its hierarchies.
         self.probed_resources = sum(
@@ -180,7 +178,6 @@ class NodeContext:
                     cluster,
                     peers=state.peers,
                     other_durable=self._extra_durable_state,
-                    protocol_version=lambda: self.protocol_version,
                     deadlines=self.deadlines,
                 )
 
@@ -316,15 +313,6 @@ class NodeContext:
     def protocol_version(self) -> int:
         """Return the highest protocol version that every node supports, including nodes that are down."""
         return common_version(self.state.speaks, [peer.vocabulary for peer in self.state.peers.values()])
-
-    def update_peer_version(self, event: HeartbeatHeard) -> list[Effect]:
-        """Persist the protocol version in a peer's heartbeat if an upgrade or a downgrade has changed it."""
-        peer = self.state.peers[event.peer]
-        # A heartbeat that echoes none of this node's may be a replay from any earlier run of the peer.
-        if event.answers is None or event.vocabulary == peer.vocabulary:
-            return []
-        peer.vocabulary = event.vocabulary
-        return [self.authority.persist()]
 
     def peer_status(self, node: NodeId) -> PeerStanding | None:
         """Return the liveness status of `node`, or None if it is this node.

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import assert_never
 
-from agent.core import identity_conflicts
+from agent.core import identity_conflicts, peer_versions
 from agent.core.admin.routing import handle_command, handle_forward, handle_kit_response, handle_reply
 from agent.core.changes import mark_affected
 from agent.core.context import NodeContext
@@ -182,7 +182,7 @@ def _handle_heartbeat(context: NodeContext, event: HeartbeatHeard) -> list[Effec
     return [
         *authority_effects,
         *context.liveness.handle_heartbeat(event),
-        *context.update_peer_version(event),
+        *peer_versions.handle_heartbeat(context, event),
     ]
 
 

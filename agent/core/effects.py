@@ -18,6 +18,7 @@ from agent.core.ids import ActionId, HierarchyId, Instant, NodeId, RequestId, Ta
 from agent.core.messages import ArbiterRecord, Definition, Maintenance, Message, Register, Report, VoteRecord
 from agent.core.model import FIRST_VOTERS, Removal, VoterList
 from agent.core.phrases import Phrase, Text
+from agent.core.protocol_version import OLDEST_SUPPORTED_VERSION
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -254,19 +255,20 @@ MOMENTARY: Final = None  # the course of an event that is over when it is logged
 class Kind(DeclaredEnum):
     """The type of a notice. The same values appear in `kage events`, in metrics and in the manual.
 
-    Each member declares its value, the protocol version that introduced it, and its course.
+    Each member declares its value and its course. A kind that the previous release lacks also declares the
+    protocol version that introduced it.
     """
 
     @property
     def since(self) -> int:
-        """Return the protocol version that introduced the kind."""
-        version: int = self.declaration[0]
+        """Return the protocol version from which every agent knows the kind."""
+        version: int = self.declaration[1] if self.declaration[1:] else OLDEST_SUPPORTED_VERSION
         return version
 
     @property
     def course(self) -> Lasting | Derived | None:
         """Return the declaration of whether and how the kind lasts."""
-        course: Lasting | Derived | None = self.declaration[1]
+        course: Lasting | Derived | None = self.declaration[0]
         return course
 
     @property
@@ -275,119 +277,119 @@ class Kind(DeclaredEnum):
         assert isinstance(self.course, Lasting), f"{self} is not declared as Lasting"
         return self.course
 
-    PATH_UP = "path-up", 1, MOMENTARY
-    PATH_DOWN = "path-down", 1, Derived("path-down")
-    PATH_IMPAIRED = "path-impaired", 3, Lasting(ends_with="path-up")
-    PEER_ALIVE = "peer-alive", 1, MOMENTARY
-    PEER_LOST = "peer-lost", 1, Derived("node-absent")
-    PEER_LEFT = "peer-left", 1, Derived("node-absent")
-    OWNERSHIP_SOUGHT = "ownership-sought", 1, MOMENTARY
-    OWNERSHIP_TAKEN = "ownership-taken", 1, MOMENTARY
-    OWNERSHIP_RELEASED = "ownership-released", 1, MOMENTARY
-    OWNERSHIP_LOST = "ownership-lost", 1, MOMENTARY
-    OWNERSHIP_DENIED = "ownership-denied", 1, MOMENTARY
-    ARBITER_TROUBLE = "arbiter-trouble", 1, Lasting(ends_with="arbiter-mended")
-    ARBITER_MENDED = "arbiter-mended", 1, MOMENTARY
-    MOVE_BEGUN = "move-begun", 1, MOMENTARY
-    MOVE_DRAIN = "move-drain", 4, MOMENTARY
-    MOVE_RETURN = "move-return", 5, MOMENTARY
-    OUTAGE_OVERRUN = "outage-overrun", 6, Derived()
-    FAILOVER_BEGUN = "failover-begun", 1, MOMENTARY
-    ADOPTED = "adopted", 1, MOMENTARY
-    ACTION_FINISHED = "action-finished", 1, MOMENTARY
-    RESOURCE_FAILED = "resource-failed", 1, Derived()
-    RESOURCE_RECOVERED = "resource-recovered", 1, MOMENTARY
-    RESOURCE_UNKNOWN = "resource-unknown", 1, Derived()
+    PATH_UP = "path-up", MOMENTARY
+    PATH_DOWN = "path-down", Derived("path-down")
+    PATH_IMPAIRED = "path-impaired", Lasting(ends_with="path-up")
+    PEER_ALIVE = "peer-alive", MOMENTARY
+    PEER_LOST = "peer-lost", Derived("node-absent")
+    PEER_LEFT = "peer-left", Derived("node-absent")
+    PEER_UNSUPPORTED = "peer-unsupported", Lasting(), 8
+    OWNERSHIP_SOUGHT = "ownership-sought", MOMENTARY
+    OWNERSHIP_TAKEN = "ownership-taken", MOMENTARY
+    OWNERSHIP_RELEASED = "ownership-released", MOMENTARY
+    OWNERSHIP_LOST = "ownership-lost", MOMENTARY
+    OWNERSHIP_DENIED = "ownership-denied", MOMENTARY
+    ARBITER_TROUBLE = "arbiter-trouble", Lasting(ends_with="arbiter-mended")
+    ARBITER_MENDED = "arbiter-mended", MOMENTARY
+    MOVE_BEGUN = "move-begun", MOMENTARY
+    MOVE_DRAIN = "move-drain", MOMENTARY
+    MOVE_RETURN = "move-return", MOMENTARY
+    OUTAGE_OVERRUN = "outage-overrun", Derived()
+    FAILOVER_BEGUN = "failover-begun", MOMENTARY
+    ADOPTED = "adopted", MOMENTARY
+    ACTION_FINISHED = "action-finished", MOMENTARY
+    RESOURCE_FAILED = "resource-failed", Derived()
+    RESOURCE_RECOVERED = "resource-recovered", MOMENTARY
+    RESOURCE_UNKNOWN = "resource-unknown", Derived()
     # The hierarchy's verdict shows these two, so they add no health problem of their own.
-    CLIENT_PATH_FAILED = "client-path-failed", 4, Lasting(health="healthy", ends_with="client-path-ok")
-    CLIENT_PATH_UNKNOWN = "client-path-unknown", 4, Lasting(health="healthy")
-    CLIENT_PATH_DROPPED = "client-path-dropped", 4, MOMENTARY
-    CLIENT_PATH_OK = "client-path-ok", 4, MOMENTARY
-    ACCOUNT_DRIFT = "account-drift", 4, Lasting(ends_with="account-ok")
-    ACCOUNT_OK = "account-ok", 4, MOMENTARY
-    CLIENTS_CUT_OFF = "clients-cut-off", 5, Lasting(health="down", on_owner=True)
-    ADDRESS_MISSED = "address-missed", 7, Lasting(health="down", on_owner=True)
-    RESOURCE_SLOW = "resource-slow", 6, Lasting()
-    WRITES_STALLED = "writes-stalled", 5, Lasting(health="down", ends_with="writes-resumed", on_owner=True)
-    WRITES_RESUMED = "writes-resumed", 5, MOMENTARY
-    REPLICAS_DIFFER = "replicas-differ", 6, Lasting(on_owner=True)
-    ROUTE_UNUSED = "route-unused", 4, MOMENTARY
-    STOP_FORCED = "stop-forced", 3, MOMENTARY
-    PROCESSES_TERMINATED = "processes-terminated", 7, MOMENTARY
-    ACTION_PROLONGED = "action-prolonged", 6, Lasting(Severity.WARNING)
-    RESTART_DUE = "restart-due", 4, Lasting(Severity.INFO, health="healthy", on_owner=True)
-    STRAY_RESOURCE = "stray-resource", 3, Derived("standby-running")
-    START_DELAYED = "start-delayed", 3, Derived()
-    IN_SERVICE = "in-service", 1, MOMENTARY
-    OUT_OF_SERVICE = "out-of-service", 1, MOMENTARY
-    NOWHERE_TO_GO = "nowhere-to-go", 1, Derived()
-    FAILURES_CLEARED = "failures-cleared", 1, MOMENTARY
-    FENCING_MYSELF = "fencing-myself", 1, MOMENTARY
-    FENCING_PEER = "fencing-peer", 1, MOMENTARY
-    PEER_FENCED = "peer-fenced", 1, MOMENTARY
-    FENCING_FAILED = "fencing-failed", 1, Derived("node-absent")
-    ISOLATED = "isolated", 1, Lasting()
-    UNGUARDED = "unguarded", 1, Lasting()
-    CONFIRMATION = "confirmation", 1, Derived()
-    REPLICA_TRUSTED = "replica-trusted", 1, MOMENTARY
-    REPLICAS_CHANGED = "replicas-changed", 1, Derived()
-    MEMBER_DOWN = "member-down", 2, Derived("backend-down")
-    MEMBER_UP = "member-up", 2, MOMENTARY
-    POOL_DOWN = "pool-down", 2, Derived("no-backends")
-    POOL_UP = "pool-up", 2, MOMENTARY
-    CLASS_LATE = "class-late", 2, Lasting(Severity.WARNING, ends_with="class-in-time", on_owner=True)
-    CLASS_IN_TIME = "class-in-time", 2, MOMENTARY
+    CLIENT_PATH_FAILED = "client-path-failed", Lasting(health="healthy", ends_with="client-path-ok")
+    CLIENT_PATH_UNKNOWN = "client-path-unknown", Lasting(health="healthy")
+    CLIENT_PATH_DROPPED = "client-path-dropped", MOMENTARY
+    CLIENT_PATH_OK = "client-path-ok", MOMENTARY
+    ACCOUNT_DRIFT = "account-drift", Lasting(ends_with="account-ok")
+    ACCOUNT_OK = "account-ok", MOMENTARY
+    CLIENTS_CUT_OFF = "clients-cut-off", Lasting(health="down", on_owner=True)
+    ADDRESS_MISSED = "address-missed", Lasting(health="down", on_owner=True)
+    RESOURCE_SLOW = "resource-slow", Lasting()
+    WRITES_STALLED = "writes-stalled", Lasting(health="down", ends_with="writes-resumed", on_owner=True)
+    WRITES_RESUMED = "writes-resumed", MOMENTARY
+    REPLICAS_DIFFER = "replicas-differ", Lasting(on_owner=True)
+    ROUTE_UNUSED = "route-unused", MOMENTARY
+    STOP_FORCED = "stop-forced", MOMENTARY
+    PROCESSES_TERMINATED = "processes-terminated", MOMENTARY
+    ACTION_PROLONGED = "action-prolonged", Lasting(Severity.WARNING)
+    RESTART_DUE = "restart-due", Lasting(Severity.INFO, health="healthy", on_owner=True)
+    STRAY_RESOURCE = "stray-resource", Derived("standby-running")
+    START_DELAYED = "start-delayed", Derived()
+    IN_SERVICE = "in-service", MOMENTARY
+    OUT_OF_SERVICE = "out-of-service", MOMENTARY
+    NOWHERE_TO_GO = "nowhere-to-go", Derived()
+    FAILURES_CLEARED = "failures-cleared", MOMENTARY
+    FENCING_MYSELF = "fencing-myself", MOMENTARY
+    FENCING_PEER = "fencing-peer", MOMENTARY
+    PEER_FENCED = "peer-fenced", MOMENTARY
+    FENCING_FAILED = "fencing-failed", Derived("node-absent")
+    ISOLATED = "isolated", Lasting()
+    UNGUARDED = "unguarded", Lasting()
+    CONFIRMATION = "confirmation", Derived()
+    REPLICA_TRUSTED = "replica-trusted", MOMENTARY
+    REPLICAS_CHANGED = "replicas-changed", Derived()
+    MEMBER_DOWN = "member-down", Derived("backend-down")
+    MEMBER_UP = "member-up", MOMENTARY
+    POOL_DOWN = "pool-down", Derived("no-backends")
+    POOL_UP = "pool-up", MOMENTARY
+    CLASS_LATE = "class-late", Lasting(Severity.WARNING, ends_with="class-in-time", on_owner=True)
+    CLASS_IN_TIME = "class-in-time", MOMENTARY
     # An exclusion may be deliberate, and a pool that lacks backends has a health problem of its own.
     MEMBERS_EXCLUDED = (
         "members-excluded",
-        3,
         Lasting(Severity.WARNING, health="healthy", on_change=True, on_owner=True),
     )
-    CONNTRACK_FILLING = "conntrack-filling", 4, Lasting(Severity.WARNING, on_owner=True)
-    FORWARDING_UNANSWERED = "forwarding-unanswered", 5, Lasting(health="unknown", on_owner=True)
-    GATEWAY_EXCLUDED = "gateway-excluded", 4, Lasting(Severity.WARNING, on_owner=True)
-    CERTIFICATE_REJECTED = "certificate-rejected", 3, Lasting(Severity.WARNING, on_change=True, daily=True)
-    CERTIFICATE_EXPIRING = "certificate-expiring", 3, Lasting(Severity.WARNING, on_change=True, daily=True)
-    CERTIFICATE_NOTE = "certificate-note", 5, Lasting(Severity.WARNING, health="healthy", on_change=True)
-    DATA_OUTDATED = "data-outdated", 6, Lasting(Severity.WARNING, on_owner=True, daily=True)
-    SPACE_LOW = "space-low", 7, Lasting(Severity.WARNING, health="healthy", ends_with="space-ok")
-    SPACE_OK = "space-ok", 7, MOMENTARY
-    POOL_CHANGED = "pool-changed", 2, Derived("roll-halted")
-    POOL_SHORT = "pool-short", 2, Derived("pool-short")
-    WORKER_LOST = "worker-lost", 2, Derived("worker-lost")
-    WORKER_BACK = "worker-back", 2, MOMENTARY
-    UNWELL = "unwell", 2, Lasting(Severity.WARNING)
-    POLICY_COMMAND_FAILED = "policy-command-failed", 4, Lasting(Severity.WARNING)
-    DUTY_BROKE = "duty-broke", 1, Lasting()
-    DESTINATION_FAILED = "destination-failed", 1, Lasting(Severity.WARNING, ends_with="destination-mended")
-    DESTINATION_MENDED = "destination-mended", 1, MOMENTARY
-    STORE_FAILED = "store-failed", 1, Lasting(ends_with="store-mended")
-    STORE_MENDED = "store-mended", 1, MOMENTARY
-    CONFIG_LOADED = "config-loaded", 1, MOMENTARY
-    CONFIG_REFUSED = "config-refused", 1, Lasting(Severity.WARNING, on_change=True)
-    CONFIG_APART = "config-apart", 2, Lasting()
-    QUORUM_FORCED = "quorum-forced", 3, MOMENTARY
-    NODE_REMOVED = "node-removed", 3, Lasting()
-    CONFIG_MISSED = "config-missed", 3, Lasting()
-    MAINTENANCE = "maintenance", 2, Derived()
-    ORDER_WAIT = "order-wait", 3, Derived()
-    ANNOUNCED = "announced", 2, Lasting(Severity.WARNING)
-    STANDBY_NOT_READY = "standby-not-ready", 2, Derived("standby-not-ready")
-    STANDBY_READY = "standby-ready", 2, MOMENTARY
-    SETTINGS_COPIED = "settings-copied", 6, MOMENTARY
-    SETTINGS_HELD = "settings-held", 6, Lasting(Severity.WARNING)
-    AGENT_STARTED = "agent-started", 2, MOMENTARY
-    PAUSED = "paused", 1, MOMENTARY
-    WATCHDOG_NEAR_MISS = "watchdog-near-miss", 6, MOMENTARY
-    DEPARTING = "departing", 1, MOMENTARY
-    LEAVE_REVOKED = "leave-revoked", 5, MOMENTARY
-    INCIDENT = "incident", 4, Derived()
-    DRILL = "drill", 2, MOMENTARY
-    COMMAND = "command", 1, MOMENTARY
-    COMMAND_UNFINISHED = "command-unfinished", 5, Lasting(health="unknown")
-    BACKUP_MISSING = "backup-missing", 5, Lasting(daily=True)
-    DATA_RESTORED = "data-restored", 6, MOMENTARY
-    OTHER = "other", 2, MOMENTARY  # never emitted; replaces a kind that only a newer version knows
+    CONNTRACK_FILLING = "conntrack-filling", Lasting(Severity.WARNING, on_owner=True)
+    FORWARDING_UNANSWERED = "forwarding-unanswered", Lasting(health="unknown", on_owner=True)
+    GATEWAY_EXCLUDED = "gateway-excluded", Lasting(Severity.WARNING, on_owner=True)
+    CERTIFICATE_REJECTED = "certificate-rejected", Lasting(Severity.WARNING, on_change=True, daily=True)
+    CERTIFICATE_EXPIRING = "certificate-expiring", Lasting(Severity.WARNING, on_change=True, daily=True)
+    CERTIFICATE_NOTE = "certificate-note", Lasting(Severity.WARNING, health="healthy", on_change=True)
+    DATA_OUTDATED = "data-outdated", Lasting(Severity.WARNING, on_owner=True, daily=True)
+    SPACE_LOW = "space-low", Lasting(Severity.WARNING, health="healthy", ends_with="space-ok")
+    SPACE_OK = "space-ok", MOMENTARY
+    POOL_CHANGED = "pool-changed", Derived("roll-halted")
+    POOL_SHORT = "pool-short", Derived("pool-short")
+    WORKER_LOST = "worker-lost", Derived("worker-lost")
+    WORKER_BACK = "worker-back", MOMENTARY
+    UNWELL = "unwell", Lasting(Severity.WARNING)
+    POLICY_COMMAND_FAILED = "policy-command-failed", Lasting(Severity.WARNING)
+    DUTY_BROKE = "duty-broke", Lasting()
+    DESTINATION_FAILED = "destination-failed", Lasting(Severity.WARNING, ends_with="destination-mended")
+    DESTINATION_MENDED = "destination-mended", MOMENTARY
+    STORE_FAILED = "store-failed", Lasting(ends_with="store-mended")
+    STORE_MENDED = "store-mended", MOMENTARY
+    CONFIG_LOADED = "config-loaded", MOMENTARY
+    CONFIG_REFUSED = "config-refused", Lasting(Severity.WARNING, on_change=True)
+    CONFIG_APART = "config-apart", Lasting()
+    QUORUM_FORCED = "quorum-forced", MOMENTARY
+    NODE_REMOVED = "node-removed", Lasting()
+    CONFIG_MISSED = "config-missed", Lasting()
+    MAINTENANCE = "maintenance", Derived()
+    ORDER_WAIT = "order-wait", Derived()
+    ANNOUNCED = "announced", Lasting(Severity.WARNING)
+    STANDBY_NOT_READY = "standby-not-ready", Derived("standby-not-ready")
+    STANDBY_READY = "standby-ready", MOMENTARY
+    SETTINGS_COPIED = "settings-copied", MOMENTARY
+    SETTINGS_HELD = "settings-held", Lasting(Severity.WARNING)
+    AGENT_STARTED = "agent-started", MOMENTARY
+    PAUSED = "paused", MOMENTARY
+    WATCHDOG_NEAR_MISS = "watchdog-near-miss", MOMENTARY
+    DEPARTING = "departing", MOMENTARY
+    LEAVE_REVOKED = "leave-revoked", MOMENTARY
+    INCIDENT = "incident", Derived()
+    DRILL = "drill", MOMENTARY
+    COMMAND = "command", MOMENTARY
+    COMMAND_UNFINISHED = "command-unfinished", Lasting(health="unknown")
+    BACKUP_MISSING = "backup-missing", Lasting(daily=True)
+    DATA_RESTORED = "data-restored", MOMENTARY
+    OTHER = "other", MOMENTARY  # never emitted; replaces a kind that only a newer version knows
 
 
 @dataclass(frozen=True, kw_only=True)

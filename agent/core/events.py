@@ -18,7 +18,7 @@ from agent.core.messages import (
     Report,
 )
 from agent.core.model import Cluster, TrackResult
-from agent.core.protocol_version import FIRST_VERSION
+from agent.core.protocol_version import OLDEST_SUPPORTED_VERSION
 
 
 @dataclass(frozen=True)
@@ -33,7 +33,7 @@ class HeartbeatHeard:
     # case the heartbeat does not prove that the peer is alive.
     answers: Instant | None
     revision: int | None = None  # revision of the peer's report when the heartbeat was sent
-    vocabulary: int = FIRST_VERSION  # protocol version of the peer's agent
+    vocabulary: int = OLDEST_SUPPORTED_VERSION  # protocol version of the peer's agent
     runs_ms: int = 0  # the sender's `Cluster.runs_ms`; 0 if not announced
     grants_since: int | None = None  # see `authority.standing_grants`; None if not announced
 

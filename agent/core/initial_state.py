@@ -14,7 +14,7 @@ from agent.core.ids import FOREVER, HierarchyId, Instant, NodeId, later
 from agent.core.liveness import initial_peers
 from agent.core.messages import Register, VoteRecord
 from agent.core.model import Cluster, Hierarchy, VoterList
-from agent.core.protocol_version import CURRENT_VERSION
+from agent.core.protocol_version import CURRENT_VERSION, OLDEST_SUPPORTED_VERSION
 from agent.core.resources import restart
 from agent.core.state import (
     Activity,
@@ -139,7 +139,9 @@ def _load_peers(me: NodeId, cluster: Cluster, durable: DurableState, at: Instant
     for stored in durable.spoken:
         if stored.peer in peers:
             peer = peers[stored.peer]
-            peer.vocabulary, peer.runs_ms = stored.vocabulary, stored.runs_ms
+            # A peer that was older must have been upgraded since, unless its heartbeats show otherwise.
+            peer.vocabulary = max(stored.vocabulary, OLDEST_SUPPORTED_VERSION)
+            peer.runs_ms = stored.runs_ms
             peer.runs_until = later(at, promise_duration_ms(peer.runs_ms))
     return peers
 

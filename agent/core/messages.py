@@ -304,7 +304,7 @@ class TrustReplica:
     hierarchy: HierarchyId
     node: NodeId
     first: bool
-    # The nodes whose writes the operator agreed to lose; None if the command came through an older agent.
+    # The nodes whose writes the operator agreed to lose. Stored journals may have None.
     lose_writes_of: tuple[NodeId, ...] | None = None
 
 

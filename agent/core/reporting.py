@@ -20,7 +20,6 @@ from agent.core.policy import (
 )
 from agent.core.policy.eligibility import active_failure, ineligibility
 from agent.core.policy.vote_count import OUTDATED_VOTER_LIST, arbiter_errors  # noqa: F401 (released here)
-from agent.core.protocol_version import VOTER_LIST_VERSION
 
 
 def build_report(
@@ -55,7 +54,7 @@ def _voter_list(context: NodeContext) -> VoterList | None:
     the initial one.
     """
     quorum = context.state.quorum
-    is_unsure = quorum.learning is not None and context.protocol_version >= VOTER_LIST_VERSION
+    is_unsure = quorum.learning is not None
     return quorum.voter_list if quorum.voter_list.number or is_unsure else None
 
 
@@ -82,7 +81,7 @@ def build_hierarchy_report(context: NodeContext, name: HierarchyId, at: Instant)
         reach=machine.state.reach,
         restart=machine.state.restart,
         yielded=reachability.has_yielded(context, name, context.state.me),
-        strays=strays.to_report(context, machine),
+        strays=strays.to_report(machine),
         seen_at_boot=machine.seen_at_boot,
         unswept=strays.is_unswept(machine),
         awaits_standbys=strays.awaits_standbys(machine),

@@ -27,7 +27,7 @@ from agent.core.messages import (
     VoteRecord,
 )
 from agent.core.model import Cluster, TrackResult
-from agent.core.protocol_version import CURRENT_VERSION, FIRST_VERSION
+from agent.core.protocol_version import CURRENT_VERSION, OLDEST_SUPPORTED_VERSION
 
 
 @dataclass
@@ -51,10 +51,16 @@ class PeerState:
     has_alone: tuple[HierarchyReport, ...] = ()  # hierarchies that only the peer has configured
     lacks: tuple[HierarchyId, ...] = ()  # hierarchies that only this node has configured
     unlike: tuple[HierarchyId, ...] = ()  # hierarchies that the peer defines differently
-    vocabulary: int = FIRST_VERSION  # last announced protocol version, possibly stored by a previous run
+    vocabulary: int = OLDEST_SUPPORTED_VERSION  # last announced protocol version, possibly a stored one
+    is_too_old: bool = False  # whether its last heartbeat in this run announced an unsupported version
     runs_ms: int = 0  # the longest `Cluster.runs_ms` that the peer announced and may still rely on
     runs_until: Instant = NEVER  # until when `runs_ms` applies
     unconfirmed_at: Instant = NEVER  # when a heartbeat last arrived that echoed none of this node's
+
+    @property
+    def is_unsupported(self) -> bool:
+        """Return whether the peer is alive, and runs a release that a cluster may not mix with this one."""
+        return self.standing is PeerStanding.ALIVE and self.is_too_old
 
     @property
     def is_stopping(self) -> bool:

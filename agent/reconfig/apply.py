@@ -26,7 +26,6 @@ from dataclasses import replace
 from typing import NamedTuple
 
 import msgspec
-from msgspec import UNSET
 
 from agent.comm.rpc import PeerUnavailableError
 from agent.config.deletion import only_deletes
@@ -37,11 +36,8 @@ from agent.config.toml.editor import ConfigEditError
 from agent.core.effects import Kind, Severity
 from agent.core.enums import PeerStanding
 from agent.core.ids import NodeId
-from agent.core.messages import RpcRequest
 from agent.core.output import attach_output
 from agent.core.phrases import Phrase, Text, message
-from agent.core.protocol_version import NEW_MESSAGE_TYPES
-from agent.i18n import in_english
 from agent.reconfig import protocol
 from agent.reconfig.arbiter_migration import ArbiterMigration
 from agent.reconfig.drift import ActiveVersion, DriftDetector, HierarchyConflicts, describe_drift
@@ -54,7 +50,7 @@ from agent.reconfig.participant import (
     ConfigResponse,
     Participant,
 )
-from agent.reconfig.progress import ChangeResult, format_responses, state_in, summarize
+from agent.reconfig.progress import ChangeResult, format_responses, summarize
 from agent.reconfig.protocol import RESERVATION_TIMEOUT_S, Base, Lineage, State
 from agent.reconfig.reload import Reloader
 from agent.reconfig.validation import ConfigRejectedError
@@ -243,9 +239,9 @@ class ConfigCoordinator:
         missing = [node for node in missing if node not in restarting]
         responses = await self._send([context.me, *alive], ConfigRequest("version", change=change))
         responses |= dict.fromkeys(restarting, ConfigResponse(state=State.AWAITING_RESTART))
-        states = [response.state or State.UNKNOWN for response in responses.values()]
+        states = [response.state for response in responses.values()]
         status = protocol.outcome(states, has_quorum=has_quorum, is_complete=not missing)
-        notes = join_lines(*map(self._catch_up_message, missing))
+        notes = join_lines(*(message("apply-later", node=node) for node in missing))
         result = summarize(status, change, responses, context.config, notes=notes)
         if has_quorum or any(state is not State.ACTIVE for state in states):
             return result
@@ -258,7 +254,7 @@ class ConfigCoordinator:
         responses = await self._send(self._live_peers(), ConfigRequest("version"))
         if self._commit is not None and not self._commit.task.done():
             return self._commit.request.change
-        of_peers = (peer.committing or (peer.lineage or Lineage()).applied for peer in responses.values())
+        of_peers = (peer.committing or peer.lineage.applied for peer in responses.values())
         changes = filter(None, (self._participant.latest_change, *of_peers))
         return max(changes, key=protocol.number_of, default="")
 
@@ -283,14 +279,6 @@ class ConfigCoordinator:
         if not dry_run and (reason := await context.check_change(config)):
             return ChangeResult(Status.REJECTED, reason)
         checks = await self._send(nodes, request, VALIDATE_TIMEOUT_S)
-        for node, check in checks.items():
-            if check.accepted and check.lineage is UNSET and check.digest != config.digest:
-                conflict = request.base and protocol.check_base_for_older_agent(
-                    base, check.number, check.digest, applied=check.applied
-                )
-                checks[node] = (
-                    ConfigResponse(accepted=False, words=in_english(conflict)) if conflict else check
-                )
         if refusals := {node: check for node, check in checks.items() if not check.accepted}:
             await self._release(nodes, request)
             unchanged = "" if dry_run else message("apply-unchanged")
@@ -305,7 +293,11 @@ class ConfigCoordinator:
         request = self._commit_request(request, checks)
         notes = join_lines(
             notes,
-            *(self._catch_up_message(node) for node in self._remaining_nodes(config) if node not in nodes),
+            *(
+                message("apply-later", node=node)
+                for node in self._remaining_nodes(config)
+                if node not in nodes
+            ),
             _replacement_note(self.versions.newest, context.clock.time()) if request.number else "",
         )
         retiring = self._reloader.validator.plan(config).retiring
@@ -326,7 +318,7 @@ class ConfigCoordinator:
     def _commit_request(self, request: ConfigRequest, checks: _Responses) -> ConfigRequest:
         """Build the request of the second phase. Its number is 0 if the text is already active everywhere."""
         config, newest = self._context.config, self.versions.newest
-        lineages = [check.lineage for check in checks.values() if check.lineage is not UNSET]
+        lineages = [check.lineage for check in checks.values()]
         if (
             newest is not None
             and config.text == request.text
@@ -334,7 +326,7 @@ class ConfigCoordinator:
             and all(lineage.applied == newest.id for lineage in lineages)
         ):
             return msgspec.structs.replace(request, do="apply", change=newest.id)
-        number = 1 + max((check.lineage or check).number for check in checks.values())
+        number = 1 + max(lineage.number for lineage in lineages)
         return msgspec.structs.replace(
             request,
             do="apply",
@@ -397,7 +389,7 @@ class ConfigCoordinator:
 
     def _result_of(self, commit: _Commit) -> ChangeResult:
         """Return the result of a change that this node coordinates, from the responses so far."""
-        states = [response.state or State.UNKNOWN for response in commit.responses.values()]
+        states = [response.state for response in commit.responses.values()]
         result = summarize(
             protocol.outcome(states, has_quorum=True, is_complete=True),
             commit.request.change,
@@ -442,14 +434,14 @@ class ConfigCoordinator:
         if is_worker(context.me, context.config):
             voters = " or ".join(context.config.guests)
             return Rejection(message("apply-on-worker", node=context.me, voters=voters))
+        if refusal := context.cluster.describe_unsupported_peer():
+            return Rejection(refusal)
         if coordinator := self._busy_with():
             return Rejection(message("apply-busy-retry", node=coordinator))
         missing = [peer for peer in context.peers if peer not in reachable]
         for peer in missing:
             if context.cluster.peer_status(peer) is PeerStanding.ALIVE:
-                return Rejection(
-                    message("apply-peer-too-old", node=peer, why=context.rpc.unavailable_reason(peer))
-                )
+                return Rejection(message("about", what=peer, why=context.rpc.unavailable_reason(peer)))
         return None if has_quorum else Rejection(message("apply-no-majority", missing=missing))
 
     def _remaining_nodes(self, new: Config | None = None) -> list[NodeId]:
@@ -458,12 +450,6 @@ class ConfigCoordinator:
         pending = new or self._reloader.latest_config
         retired = Counter(pending.cluster.replaced) - Counter(active.cluster.replaced)
         return [node for node in active.cluster.nodes if node not in retired]
-
-    def _catch_up_message(self, node: NodeId) -> Phrase:
-        """Return a message that explains how an unreachable node will receive the change."""
-        if self._context.cluster.protocol_version(node) >= NEW_MESSAGE_TYPES[RpcRequest]:
-            return message("apply-later", node=node)
-        return message("apply-later-by-hand", node=node, source=str(self._context.config.source))
 
     def _stale_base_message(self, lineage: Lineage) -> Phrase:
         """Return the rejection message for a change that is based on an outdated configuration text."""
@@ -494,10 +480,9 @@ class ConfigCoordinator:
             if node == self._context.me:
                 return await self._participant.handle(request)
             try:
-                response = await self._call(node, request, timeout_s)
+                return await self._call(node, request, timeout_s)
             except PeerUnavailableError as error:
                 return ConfigResponse(accepted=False, words=str(error), state=State.UNKNOWN)
-            return msgspec.structs.replace(response, state=state_in(response, request))
 
         return dict(zip(nodes, await asyncio.gather(*map(send, nodes)), strict=True))
 
@@ -557,7 +542,7 @@ class ConfigCoordinator:
             response = await self._call(peer, ConfigRequest("version"), QUERY_TIMEOUT_S)
             config = self._context.config
             self._reordered.discard(peer)
-            if response.digest == config.digest and response.order not in {UNSET, config.order}:
+            if response.digest == config.digest and response.order != config.order:
                 self._reordered.add(peer)
             if not self._should_adopt(response) or await self._has_own_edit(response.digest):
                 return
@@ -566,7 +551,7 @@ class ConfigCoordinator:
             return
         if not self._should_adopt(response):  # Either node may have changed since the first query.
             return
-        local, remote = self._participant.lineage(), response.lineage or Lineage()
+        local, remote = self._participant.lineage(), response.lineage
         request = ConfigRequest(
             "apply",
             peer,
@@ -605,14 +590,8 @@ class ConfigCoordinator:
             return False
         if rejected.digest == response.digest and self._context.clock.monotonic() < rejected.retry_at:
             return False
-        if (
-            response.digest == config.digest
-            and response.order in {UNSET, config.order}
-            and newest.text != config.text
-        ):
+        if response.digest == config.digest and response.order == config.order and newest.text != config.text:
             return False  # Catching up would overwrite local comment edits that no version contains.
-        if response.lineage is UNSET:
-            return newest.number < response.number and config.digest in response.earlier
         is_active = response.lineage.number == response.number  # Otherwise the peer awaits a restart.
         return is_active and protocol.may_catch_up(self._participant.lineage(), response.lineage)
 
@@ -620,11 +599,9 @@ class ConfigCoordinator:
 def _overwritten_edits(base: Base, checks: Mapping[NodeId, ConfigResponse]) -> list[Phrase]:
     """Return a note for each node whose own file edit the change replaces."""
     return [
-        message("apply-replaces-edit", number=lineage.number, node=node)
+        message("apply-replaces-edit", number=check.lineage.number, node=node)
         for node, check in checks.items()
-        if (lineage := check.lineage) is not UNSET
-        and lineage.text_digest != base.text_digest
-        and not base.lineage.includes_edit(lineage)
+        if check.lineage.text_digest != base.text_digest and not base.lineage.includes_edit(check.lineage)
     ]
 
 

@@ -9,10 +9,8 @@ import asyncio
 from typing import Literal
 
 import msgspec
-from msgspec import UNSET, UnsetType
 
 from agent.comm.rpc import Method, json_of
-from agent.config.load import digest_of
 from agent.core.phrases import Phrase, message
 from agent.executor.preflight import ResourceProblem
 from agent.reconfig import protocol
@@ -21,12 +19,12 @@ from agent.reconfig.protocol import Base, Lineage, Participation, State
 from agent.reconfig.reload import PREVIEW_TIMEOUT_S, RESPONSE_TIMEOUT_S, Reloader
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Result, Status
-from agent.system.data_overrides import DATA_OVERRIDES, USE_OUTDATED_MIRROR
+from agent.system.data_overrides import DATA_OVERRIDES
 
 VALIDATE_TIMEOUT_S = PREVIEW_TIMEOUT_S + 4.0  # the RPC timeout of the longest request
 
 
-class ConfigRequest(msgspec.Struct, frozen=True, omit_defaults=True):
+class ConfigRequest(msgspec.Struct, frozen=True):
     """An RPC request for a step of the two-phase commit, or for a peer's version or configuration text."""
 
     do: Literal["preview", "reserve", "free", "apply", "version", "text"]
@@ -35,15 +33,12 @@ class ConfigRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     text: str = ""
     name: str = ""  # the name of the file that `text` came from, for error messages
     user: str = ""  # the user who requested the change
-    # Agents of release 7f8967e2 neither send nor read the following fields.
     attempt: str = ""  # see `Participation.attempt`
     change: str = ""  # the id of the new version
     base: Base | None = None  # None if the base version is not to be checked
     ancestors: tuple[str, ...] = ()  # the ids of the versions that the new version supersedes
     await_owners: bool = False  # whether other nodes are stopping resources for the change at the same time
-    # The operator's overrides. A coordinator before 0.6.0 sends none, not even for its own
-    # `--use-outdated-mirror` or a second `kage protect`, which must pass.
-    allow: tuple[str, ...] | UnsetType = UNSET
+    allow: tuple[str, ...] = ()  # the operator's overrides
 
 
 class ConfigResponse(msgspec.Struct, frozen=True):
@@ -55,16 +50,13 @@ class ConfigResponse(msgspec.Struct, frozen=True):
     time: float = 0.0  # the Unix time at which that version was activated
     digest: str = ""
     applied: bool = False  # whether that version was applied cluster-wide
-    earlier: list[str] = []  # the digests of the responder's earlier versions
     text: str = ""
     warnings: tuple[str, ...] = ()
-    # Agents of release 7f8967e2 neither send nor read the following fields.
-    state: State | UnsetType = UNSET  # the state of the request's change on the responder
-    order: str | UnsetType = UNSET  # see `Config.order`
-    lineage: Lineage | UnsetType = UNSET
-    committing: str | UnsetType = UNSET  # the id of the change that the responder is committing, or ""
-    # See `Result.problems`. Agents before 0.5.0 neither send nor read it.
-    problems: tuple[ResourceProblem, ...] | UnsetType = UNSET
+    state: State = State.UNKNOWN  # the state of the request's change on the responder
+    order: str = ""  # see `Config.order`
+    lineage: Lineage = Lineage()
+    committing: str = ""  # the id of the change that the responder is committing, or ""
+    problems: tuple[ResourceProblem, ...] = ()  # see `Result.problems`
 
 
 # The time that the other nodes get to finish a commit after this node has, before a difference is reported.
@@ -115,8 +107,7 @@ class Participant:
         was_resumed = self._part.state is State.REJECTED and state not in {State.REJECTED, State.UNKNOWN}
         if request.change and self._part.change == request.change and not was_resumed:
             result = self._commit_result
-        config, versions = self._context.config, self._history.versions
-        newest = versions.newest
+        config, newest = self._context.config, self._history.versions.newest
         return ConfigResponse(
             accepted=result.accepted,
             words=result.text,
@@ -124,7 +115,6 @@ class Participant:
             time=newest.time if newest else 0.0,
             digest=config.digest,
             applied=newest is not None and newest.applied,
-            earlier=[version.digest for version in versions.all()[:-1]],
             text=config.text if request.do == "text" else "",
             warnings=result.warnings,
             state=state,
@@ -159,7 +149,7 @@ class Participant:
         return await (self._prepare(request) if request.do == "reserve" else self._commit(request))
 
     async def _validate(self, request: ConfigRequest) -> Result:
-        allow = (USE_OUTDATED_MIRROR,) if request.allow is UNSET else request.allow
+        allow = request.allow
         if request.base and not self.lineage().includes_applied(request.base.lineage):
             allow = DATA_OVERRIDES  # This node would judge the committed versions that it has missed.
         result = await self._reloader.preview(request.text, request.name, allow=allow)
@@ -201,7 +191,7 @@ class Participant:
             time=self._context.clock.time(),
             node=request.by,
             applied=True,
-            change=request.change or protocol.version_id(request.number, digest_of(request.text)),
+            change=request.change,
             ancestors=request.ancestors,
             skipped=self._history.skipped_by_next(),
         )
@@ -213,8 +203,7 @@ class Participant:
                 PendingVersion(version, how) if request.number else None,
                 # The node's own file may have been reloaded since the first phase.
                 precondition=lambda: self._check_base(request),
-                # An older coordinator, which sends no attempt, commits on all nodes at once.
-                await_owners=request.await_owners or not (late or request.attempt),
+                await_owners=request.await_owners,
             )
         finally:
             self._part = self._part.finish(self._commit_result.status)

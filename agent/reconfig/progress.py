@@ -6,15 +6,13 @@ from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from msgspec import UNSET
 from msgspec.structs import astuple
 
 from agent.config.model import Config
-from agent.core import legacy_text
 from agent.core.ids import NodeId
 from agent.core.phrases import Text, message
 from agent.i18n import in_english
-from agent.reconfig.participant import ConfigRequest, ConfigResponse
+from agent.reconfig.participant import ConfigResponse
 from agent.reconfig.protocol import State, number_of
 from agent.reconfig.reload import change_timeout_s
 from agent.reconfig.rolling_restart import AGENT_RESTART_S, SETTLE_FACTOR
@@ -43,21 +41,9 @@ class ChangeResult(Result):
     refusals: Mapping[NodeId, ConfigResponse] = field(default_factory=dict)  # those of the first phase
 
 
-def state_in(response: ConfigResponse, request: ConfigRequest) -> State:
-    """Return the state that a response reports, or infer it if the responder runs an earlier release."""
-    if response.state or not request.change:
-        return response.state or State.IDLE
-    if not response.accepted:
-        return State.REJECTED
-    is_active = response.applied and response.number >= number_of(request.change)
-    return State.ACTIVE if is_active else State.COMMITTING
-
-
 def reasons_in(response: ConfigResponse) -> list[tuple[str, str, str]]:
     """Return the text, the resource tag and the finding's code of each reason that a refusal gives."""
     lines = response.words.splitlines()
-    if response.problems is UNSET:
-        return [(line, *legacy_text.identify_finding(line)) for line in lines]
     return [astuple(problem) for problem in response.problems] or [(line, "", "") for line in lines]
 
 
@@ -71,7 +57,7 @@ def summarize(
     is_new: bool = True,
 ) -> ChangeResult:
     """Describe a change in or after its second phase. `is_new` is false if it creates no version."""
-    states = {node: response.state or State.UNKNOWN for node, response in responses.items()}
+    states = {node: response.state for node, response in responses.items()}
     if State.CANCELLED in states.values():
         text: Text = message("apply-cancelled", number=number_of(change))
         return ChangeResult(status, text, change=change, states=states)
@@ -103,9 +89,7 @@ def format_responses(responses: Mapping[NodeId, ConfigResponse]) -> str:
     """Format the nodes' responses as "nodes: message" lines, grouping nodes that sent the same message."""
     nodes_by_message = defaultdict[str, list[str]](list)
     for node, response in responses.items():
-        nodes_by_message[
-            response.words or in_english(_STATE_MESSAGES[response.state or State.UNKNOWN])
-        ].append(node)
+        nodes_by_message[response.words or in_english(_STATE_MESSAGES[response.state])].append(node)
     return "\n".join(
         f"{', '.join(nodes)}: {line}"
         for text, nodes in nodes_by_message.items()

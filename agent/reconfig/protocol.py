@@ -86,14 +86,6 @@ def check_base(base: Base, local: Lineage) -> Phrase | None:
     return None
 
 
-def check_base_for_older_agent(base: Base, number: int, digest: str, *, applied: bool) -> Phrase | None:
-    """Check the base version on behalf of an agent of an earlier release, which reports no lineage."""
-    lineage = base.lineage
-    if digest == lineage.digest or (number < lineage.number and digest in lineage.earlier):
-        return None
-    return message("apply-behind" if applied else "apply-behind-edit", number=number)
-
-
 def may_catch_up(local: Lineage, peer: Lineage) -> bool:
     """Return whether a node may adopt the latest version of a peer without losing a version of its own."""
     if peer.is_file_edit or peer.applied in local.known:
@@ -145,7 +137,7 @@ class Participation:
 
     state: State = State.IDLE
     coordinator: str = ""
-    attempt: str = ""  # a random id of one run of the protocol; "" if the coordinator is an older agent
+    attempt: str = ""  # a random id of one run of the protocol
     expires_s: float = 0.0
     change: str = ""  # the id of the version, known from the commit on
 

@@ -4,7 +4,7 @@ Each agent exits in turn and systemd starts it again. Applications keep running.
 
 Invariants:
 - Agents restart one at a time, owners last. Each waits until the previous agent is back.
-- An owner either keeps its quorum during a peer's restart or restarts with that peer (`joint_restart`).
+- An owner either keeps its quorum during a peer's restart or pins its hierarchies (`vote_need`).
 - A change that would be rejected to protect a running service is also rejected when it comes with a restart.
   If such a service starts after the validation, the restart waits.
 - A configuration is not restarted for, or saved, while this node commits a later change that replaces it.
@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import suppress
+from collections.abc import Callable
 
 import msgspec
 
@@ -34,9 +34,9 @@ from agent.core.policy import preconditions
 from agent.reconfig.active import save_config
 from agent.reconfig.arbiter_migration import check_new_arbiters
 from agent.reconfig.history import ConfigHistory, clear_pending_restart
-from agent.reconfig.joint_restart import JointRestart
 from agent.reconfig.startup import restart_disruptions
 from agent.reconfig.validation import RestartRequiredError
+from agent.reconfig.vote_need import VoteNeeds
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Rejection, Result, join_lines, rejection_of
 
@@ -52,19 +52,19 @@ class RollingRestart:
     """One node's part in a rolling restart: waits for its turn, then stops the agent."""
 
     def __init__(
-        self, context: ServiceContext, node: Node, joint_restart: JointRestart, history: ConfigHistory
+        self, context: ServiceContext, node: Node, history: ConfigHistory, stop_agent: Callable[[], None]
     ) -> None:
-        self._context, self._node, self._joint_restart, self._history = context, node, joint_restart, history
-        self.pending_config: Config | None = (
-            None  # the configuration that the agent will use after its restart
-        )
+        self._context, self._node, self._history = context, node, history
+        self._stop_agent = stop_agent
+        self._vote_needs = VoteNeeds(context, node.context)
+        self.pending_config: Config | None = None  # the configuration for the agent's next start
         self._participants = tuple[NodeId, ...]()
         self._scheduled = asyncio.Event()
 
     @property
     def is_restarting(self) -> bool:
-        """Return whether the agent stops in order to restart, for its own pending change or with a peer."""
-        return self.pending_config is not None or self._joint_restart.follows is not None
+        """Return whether the agent stops in order to restart with a pending change."""
+        return self.pending_config is not None
 
     def find_restarting_peers(self, change: str) -> list[NodeId]:
         """Return the unreachable peers that are expected back at once, because they restart for `change`.
@@ -149,9 +149,10 @@ class RollingRestart:
                 quiet_since = self._context.clock.monotonic()
             self._scheduled.clear()
             await asyncio.sleep(POLL_INTERVAL_S)
-            if (config := self.pending_config) is None or self._joint_restart.follows is not None:
+            if (config := self.pending_config) is None:
                 continue
-            if not (blocker := self._check_turn(config) or await self._joint_restart.stop()):
+            if not (blocker := self._check_turn(config) or await self._vote_needs.check_restart()):
+                self._stop_agent()
                 self._context.emit(
                     Kind.CONFIG_LOADED, Severity.INFO, message("restarts", digest=config.digest)
                 )
@@ -173,15 +174,7 @@ class RollingRestart:
             config.cluster, node.state.stepped_at
         )
         if blocker := rejection_of(voters_blocker) or self._check_disruption(config):
-            if (
-                self._joint_restart.follows is None
-            ):  # An agent that only joined a restart gets its own turn later.
-                _log.warning("The agent restarts with its previous configuration: %s", blocker)
-            if (
-                self._joint_restart.has_failed
-            ):  # Each attempt endangers an owner, so only an operator may retry.
-                with suppress(OSError):
-                    clear_pending_restart(self._context.state_dir)
+            _log.warning("The agent restarts with its previous configuration: %s", blocker)
             return
         now = self._context.clock.time()
         try:
@@ -240,7 +233,7 @@ class RollingRestart:
         same_config = {
             name
             for name, info in peer_info.items()
-            if info.config_digest in {active.digest, active.text_digest}
+            if info.config_digest == active.digest
             and (name in self._participants or node.context.peer_status(name) is PeerStanding.ALIVE)
         }
         running = {

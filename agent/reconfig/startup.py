@@ -140,13 +140,12 @@ def _voter_conflicts(before: Config, new: Config, state_dir: Path) -> Iterator[s
     uses_majority = Quorum.MAJORITY in (before.cluster.quorum, new.cluster.quorum)
     if not uses_majority or before.cluster.voters_mark == new.cluster.voters_mark:
         return
-    digests = {new.digest, new.text_digest}
     try:
         heartbeats = _listen_for_peers(before, select_startup_keys(before, state_dir))
     except keys.KeyFileError:  # The agent cannot start without keys anyway.
         return
     if others := ", ".join(
-        sorted(peer for peer, frame in heartbeats.items() if frame.config_digest not in digests)
+        sorted(peer for peer, frame in heartbeats.items() if frame.config_digest != new.digest)
     ):
         yield (
             f"the file's set of voters differs from the one in use on {others}. "
@@ -163,8 +162,7 @@ def _owners_use_config(owners: set[NodeId], config: Config, state_dir: Path) -> 
         heartbeats = _listen_for_peers(config, select_startup_keys(config, state_dir))
     except keys.KeyFileError:
         return False
-    digests = {config.digest, config.text_digest}
-    return all(owner in heartbeats and heartbeats[owner].config_digest in digests for owner in owners)
+    return all(owner in heartbeats and heartbeats[owner].config_digest == config.digest for owner in owners)
 
 
 def _listen_for_peers(config: Config, keyring: Keyring) -> Mapping[NodeId, HeartbeatFrame]:

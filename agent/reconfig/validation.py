@@ -21,8 +21,9 @@ from agent.config.resolve.workers import config_for_node, is_worker
 from agent.core.ids import NodeId, Tag
 from agent.core.locations import in_service
 from agent.core.node import Node
+from agent.core.peer_versions import find_refusal
 from agent.core.phrases import Text, message
-from agent.core.protocol_version import CURRENT_VERSION, FIRST_VERSION
+from agent.core.protocol_version import CURRENT_VERSION
 from agent.executor.confinement import describe_unconfined
 from agent.executor.factory import KitCreationError
 from agent.executor.preflight import ResourceProblem, preflight_problems, with_location
@@ -146,9 +147,12 @@ class ChangeValidator:
 
         A voting node is judged by its last known protocol version. Workers send no heartbeats, so they are
         queried. A node whose version is unknown counts as too old, unless the active configuration already
-        requires the same version. Otherwise a node that is down would block every later change.
+        requires the same version. Otherwise a node that is down would block every later change. Any change is
+        rejected beside an unsupported peer.
         """
         context = self._context
+        if config.content != context.config.content and (refusal := find_refusal(self._node.state.peers)):
+            raise ConfigRejectedError(refusal)
         required = max(config.new_syntax.values(), default=0)
         if not required or is_worker(context.me, context.config):
             return
@@ -158,10 +162,8 @@ class ChangeValidator:
         in_use = max(context.config.new_syntax.values(), default=0)
         versions = {**dict.fromkeys((*voters, *workers), in_use), **replies}
         for node in voters:
-            # A voter that was never seen is recorded with the first version, like one that really runs it.
             version = context.cluster.protocol_version(node)
-            if version > FIRST_VERSION or node in context.cluster.peer_info():
-                versions[node] = version
+            versions[node] = version if node in context.cluster.peer_info() else max(version, in_use)
         if too_old := [node for node, version in versions.items() if version < required]:
             keys = [key for key, since in config.new_syntax.items() if since == required]
             raise ConfigRejectedError(message("config-syntax-unsupported", keys=keys, nodes=too_old))
@@ -365,10 +367,9 @@ class ChangeValidator:
     def _outdated_peers(self, config: Config, tags: Collection[Tag]) -> list[InService]:
         """Return the peers that run any of `tags` and do not use `config` yet, each with those resources."""
         digests = {name: info.config_digest for name, info in self._context.cluster.peer_info().items()}
-        new_digests = {config.digest, config.text_digest}
         outdated = [
             InService(service.node, sorted(set(service.tags).intersection(tags)))
             for service in in_service(self._node).values()
-            if service.node != self._context.me and digests.get(service.node) not in new_digests
+            if service.node != self._context.me and digests.get(service.node) != config.digest
         ]
         return [service for service in outdated if service.tags]

@@ -236,7 +236,6 @@ class Agent:
         self._tasks: asyncio.TaskGroup | None = None
         self._fencing: asyncio.Task[None] | None = None
         self.awaits_goodbye = False  # whether the stopping agent waits for resources, owners or consent
-        self._before_goodbye: Callable[[], Awaitable[None]] | None = None
         self._kits.make(config)
         # The core is created after the slow steps above, which it would otherwise report as a pause.
         self.node = Node.starting(
@@ -331,7 +330,7 @@ class Agent:
 
     def _make_comm(self) -> Comm:
         config = self.config
-        comm = Comm(
+        return Comm(
             self.me,
             config.paths,
             self.keyring,
@@ -344,8 +343,6 @@ class Agent:
             rpc_only_peers=config.guests,
             replaced=config.cluster.replaced,
         )
-        comm.text_digest = config.text_digest
-        return comm
 
     def _make_kits(self, runtime_dir: Path) -> KitFactory:
         return KitFactory(
@@ -497,15 +494,6 @@ class Agent:
         """Terminate the agent as after a failed core step: `run` raises `defect` without notifying peers."""
         self._driver.abort(defect)
 
-    def stop_with_others(self, before_goodbye: Callable[[], Awaitable[None]]) -> None:
-        """Request a clean shutdown, but keep voting until `before_goodbye` returns.
-
-        The core processes no events after that, so it does not react to peers that stop in the same joint
-        restart.
-        """
-        self._before_goodbye = before_goodbye
-        self.stop()
-
     @property
     def is_responsive(self) -> bool:
         """Return whether the core was stepped recently. If not, systemd's watchdog should kill the agent."""
@@ -571,7 +559,7 @@ class Agent:
         # An action in progress, or a process that was started earlier, may still print a replaced secret.
         self._secrets = longest_first({*self.config.secrets, *config.secrets})
         self.config = config
-        self.comm.config_digest, self.comm.text_digest = config.digest, config.text_digest
+        self.comm.config_digest = config.digest
         self.external.update_config(config)
         self.feed(ConfigLoaded(boottime_ms(), config.cluster, changed, grown, altered))
         self.conditions.drop(self._is_obsolete)
@@ -590,7 +578,6 @@ class Agent:
             notes=config.notes,
             records=config.records,
         )
-        self.comm.text_digest = config.text_digest
 
     async def run_program(self, *argv: str, env: Mapping[str, str]) -> str:
         """Run a program in the same way as a kit's command, and return its output.
@@ -719,13 +706,8 @@ class Agent:
         self.awaits_goodbye = False
         if not has_consent:
             self.emit(Kind.UNGUARDED, Severity.ALARM, message("stops-unagreed"))
-        else:
-            if self._before_goodbye is not None:
-                await self._before_goodbye()
-                self._driver.detach()
-            # The reboot of a self-fence also stops the agent. Peers must see that as a failure.
-            if self._fencing is None:
-                await self.comm.goodbye()
+        elif self._fencing is None:  # Peers must see the stop at the reboot of a self-fence as a failure.
+            await self.comm.goodbye()
         try:
             async with asyncio.timeout(ACTION_DRAIN_TIMEOUT_S):
                 await self._executor.actions.wait_until_idle()

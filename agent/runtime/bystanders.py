@@ -16,7 +16,6 @@ from agent.comm.rpc import Method, PeerRpc, PeerUnavailableError, json_of
 from agent.core.enums import PeerStanding, Phase
 from agent.core.ids import HierarchyId, Tag
 from agent.core.node import Node
-from agent.core.protocol_version import BYSTANDERS_VERSION
 from recovery_kits.contract import Kit, KitError
 from recovery_kits.linux.obstacles import SEARCH_TIMEOUT_S, StopScope, TerminatesBystanders
 from recovery_kits.sdk.bystanders import Bystander
@@ -59,10 +58,7 @@ class BystanderSearch:
         owner = context.authority.register(name).owner if name in context.machines else None
         if owner == context.state.me:
             return await self._search(name)
-        if owner is None or owner not in context.state.peers:
-            return []
-        is_alive = context.peer_status(owner) is PeerStanding.ALIVE
-        if not is_alive or context.state.peers[owner].vocabulary < BYSTANDERS_VERSION:
+        if owner is None or context.peer_status(owner) is not PeerStanding.ALIVE:
             return []
         return await self._rpc.call(owner, FIND_BYSTANDERS, name)
 

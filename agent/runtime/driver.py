@@ -98,12 +98,8 @@ class CoreDriver:
     def abort(self, defect: Exception) -> None:
         """Stop stepping the core, and make the agent raise the first `defect` that was reported."""
         self.defect = self.defect or defect
-        self.detach()
-        self._on_abort()
-
-    def detach(self) -> None:
-        """Detach the core, so that no more events are processed while the agent shuts down."""
         self._node = None
+        self._on_abort()
 
     def close(self) -> None:
         """Cancel the timer for the core's next tick."""

@@ -26,7 +26,6 @@ from agent.comm.rpc import Method, PeerUnavailableError, json_of
 from agent.core.context import NodeContext
 from agent.core.effects import CheckGate, StartAction
 from agent.core.ids import HierarchyId, Tag
-from agent.core.protocol_version import FOOTPRINT_VERSION
 from agent.core.state import Activity
 from agent.executor.exit_monitor import processes_of
 from agent.process.footprint import Footprint, is_present, take_footprint
@@ -195,7 +194,7 @@ class Footprints:
         cluster = self._context.cluster
         owner = cluster.owner_of(name)
         report = OwnerReport()
-        if owner and owner in cluster.alive_peers() and cluster.protocol_version(owner) >= FOOTPRINT_VERSION:
+        if owner and owner in cluster.alive_peers():
             with suppress(PeerUnavailableError):
                 report = await self._context.rpc.call(owner, FETCH, name)
         self._merge(name, report.footprints)

@@ -37,13 +37,6 @@ from agent.core.policy import maintenance, reachability, switchback
 from agent.core.policy.eligibility import best_successor, ranked_nodes
 from agent.core.policy.move_guards import move_obstacle
 from agent.core.policy.move_rules import Cause
-from agent.core.protocol_version import (
-    FAILURE_CHECK_VERSION,
-    OUTAGE_CHECK_VERSION,
-    START_CHECK_VERSION,
-    TARGET_CHECK_VERSION,
-    TARGET_PROBE_VERSION,
-)
 from agent.core.state import Activity, PlannedArrival
 from agent.executor.check_runner import CHECK_TIMEOUT_S, MAX_CHECK_S
 from agent.executor.preflight import blocking_findings, may_be_repaired, validation_findings
@@ -139,13 +132,10 @@ class MoveTargets:
         if not (nodes := [node for node in ranked if target in {None, node}]):
             return ""
         if checks is TargetChecks.PROBE:
-            if self._supports(nodes[0], TARGET_PROBE_VERSION):
-                await self._request_probe(nodes[0], name)
-                return ""
-            checks = TargetChecks.ALL  # An older target probes only as a part of these checks.
+            await self._request_probe(nodes[0], name)
+            return ""
         checks_access = TargetChecks.ACCESS in checks
         is_checked = checks_access and self._may_call_aws(context.machines[name].spec)
-        is_checked = is_checked and self._supports(nodes[0], TARGET_CHECK_VERSION)
         if is_checked and (problems := await self._check(nodes[0], name)):
             return _describe(nodes[0], name, problems)
         if TargetChecks.FAILURES not in checks:
@@ -196,10 +186,6 @@ class MoveTargets:
             self._maintenance_number = record.number
             self._retry_at.clear()
 
-    def _supports(self, node: NodeId, version: int) -> bool:
-        state = self._node.state
-        return node == state.me or state.peers[node].vocabulary >= version
-
     async def _request_probe(self, node: NodeId, name: HierarchyId) -> None:
         """Let `node` repeat its client probes of a hierarchy. A missing response prevents no move."""
         if node == self._node.state.me:
@@ -212,8 +198,6 @@ class MoveTargets:
         """Return the reasons why a start on `node` would certainly fail, as far as they are known in time."""
         if node == self._node.state.me:
             return await self._find_failures(request)
-        if not self._supports(node, FAILURE_CHECK_VERSION):
-            return []
         try:
             return await self._rpc.call(node, CHECK_FAILURES, request)
         except PeerUnavailableError:
@@ -263,8 +247,7 @@ class MoveTargets:
         machine = self._node.context.machines.get(name)
         if machine is None or (arrival := machine.state.arrival) is None or machine.state.arrived:
             return None
-        origin = self._node.state.peers.get(arrival.origin)
-        if origin is None or origin.vocabulary < TARGET_CHECK_VERSION:
+        if arrival.origin not in self._node.state.peers:
             return None
         records = (machine.state.resources[tag] for tag in self._aws_tags(machine.spec))
         is_stalled = any(record.retries and record.activity is not Activity.ACTIVE for record in records)
@@ -357,11 +340,7 @@ class MoveTargets:
     async def check_outage(self, name: HierarchyId, target: NodeId) -> str:
         """Describe the throttling or the outage of AWS that would stall a start on `target`, or return ""."""
         machine = self._node.context.machines.get(name)
-        if (
-            machine is None
-            or not self._aws_tags(machine.spec)
-            or not self._supports(target, OUTAGE_CHECK_VERSION)
-        ):
+        if machine is None or not self._aws_tags(machine.spec):
             return ""
         try:
             problems = await self._rpc.call(target, CHECK_OUTAGE, name)
@@ -371,8 +350,6 @@ class MoveTargets:
 
     async def check_findings(self, name: HierarchyId, target: NodeId) -> str:
         """Return why the peer `target` would fail to start a hierarchy, or "" if it knows of no reason."""
-        if not self._supports(target, START_CHECK_VERSION):
-            return ""
         try:
             problems = await self._rpc.call(target, CHECK_START, name)
         except PeerUnavailableError as error:

@@ -30,7 +30,6 @@ from agent.core.enums import PeerStanding
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.node import Node
 from agent.core.phrases import Phrase
-from agent.core.protocol_version import TRIAL_VERSION
 from agent.i18n import in_english
 from agent.runtime.comparison.packages import DATABASES
 from agent.runtime.readiness_records import Shortfall
@@ -222,11 +221,7 @@ class ServiceRecords:
     async def clear_everywhere(self, name: HierarchyId) -> list[NodeId]:
         """Clear the failed trials of a hierarchy on all reachable nodes, and return those that had one."""
         state = self._node.state
-        peers = [
-            node
-            for node, peer in state.peers.items()
-            if peer.standing is PeerStanding.ALIVE and peer.vocabulary >= TRIAL_VERSION
-        ]
+        peers = [node for node, peer in state.peers.items() if peer.standing is PeerStanding.ALIVE]
         cleared, _ = await self._rpc.call_all(peers, CLEAR_TRIAL, name)
         cleared[state.me] = await self._handle_clear_request(name)
         return sorted(node for node in cleared if cleared[node])

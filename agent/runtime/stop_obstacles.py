@@ -18,7 +18,6 @@ from agent.comm.rpc import Method, PeerRpc, PeerUnavailableError, json_of
 from agent.core.enums import PeerStanding, Phase
 from agent.core.ids import HierarchyId, Tag
 from agent.core.node import Node
-from agent.core.protocol_version import OBSTACLES_VERSION
 from agent.system.text import one_line
 from recovery_kits.contract import Finding, Kit
 from recovery_kits.linux.obstacles import SEARCH_TIMEOUT_S, FindsObstacles, StopScope
@@ -94,8 +93,6 @@ class StopObstacles:
             or owner not in context.state.peers
             or context.peer_status(owner) is not PeerStanding.ALIVE
         ):
-            return []
-        if context.state.peers[owner].vocabulary < OBSTACLES_VERSION:
             return []
         try:
             async with asyncio.timeout(FIND_OBSTACLES.timeout_s), self._calls:

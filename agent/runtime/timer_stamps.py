@@ -11,7 +11,6 @@ import msgspec
 
 from agent.comm.rpc import Method, json_of
 from agent.core.ids import Tag
-from agent.core.protocol_version import TIMER_VERSION
 from agent.runtime.context import ServiceContext
 from agent.system.blocking import DiskRunner
 
@@ -41,14 +40,11 @@ class TimerStamps:
         context, cluster = self._context, self._context.cluster
         if (unit := self._timers().get(tag)) is None:
             return False
-        peers = [node for node in context.config.resources[tag].parameters if node != context.me]
-        capable = {peer for peer in peers if cluster.protocol_version(peer) >= TIMER_VERSION}
+        peers = [peer for peer in cluster.alive_peers() if peer in context.config.resources[tag].parameters]
         own = await self._advance(Stamp(unit, 0.0))
-        times, _ = await context.rpc.call_all(
-            capable.intersection(cluster.alive_peers()), EXCHANGE, Stamp(unit, own)
-        )
+        times, _ = await context.rpc.call_all(peers, EXCHANGE, Stamp(unit, own))
         await self._advance(Stamp(unit, max(times.values(), default=0.0)))
-        return len(capable) == len(peers)
+        return True
 
     def _timers(self) -> dict[Tag, str]:
         """Return the units of this node's timer resources. Each instance of a pool has its own timers."""

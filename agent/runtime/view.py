@@ -20,6 +20,8 @@ from agent.core.ids import HierarchyId, Instant, NodeId, Tag
 from agent.core.messages import Maintenance, Register
 from agent.core.model import Hierarchy, Resource
 from agent.core.node import Node
+from agent.core.peer_versions import find_refusal
+from agent.core.phrases import Text
 from agent.core.policy import maintenance, preconditions, vote_count
 from agent.core.policy.conditions import find_conditions
 from agent.core.policy.eligibility import best_successor, ineligibility_reason
@@ -94,6 +96,10 @@ class ClusterView:
     def protocol_version(self, peer: NodeId) -> int:
         """Return the last known protocol version of `peer`, even if the peer is down."""
         return self._node_context.state.peers[peer].vocabulary
+
+    def describe_unsupported_peer(self) -> Text:
+        """Return the reason to refuse changes because a live peer's release is too old, or ""."""
+        return find_refusal(self._node_context.state.peers)
 
     def conditions(self) -> list[Condition]:
         """Return the core's active conditions."""

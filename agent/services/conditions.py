@@ -12,7 +12,6 @@ from agent.aws.access_log import AccessLog
 from agent.comm.rpc import EMPTY, Method, json_of
 from agent.core.effects import Kind
 from agent.core.phrases import message
-from agent.core.protocol_version import CONDITIONS_VERSION
 from agent.i18n import in_english
 from agent.runtime.context import ServiceContext
 from agent.system.condition_view import ConditionView
@@ -45,10 +44,7 @@ class ClusterConditions:
 
         The failed AWS calls of all nodes, including this one, are among the conditions.
         """
-        cluster = self._context.cluster
-        peers = [
-            peer for peer in cluster.alive_peers() if cluster.protocol_version(peer) >= CONDITIONS_VERSION
-        ]
+        peers = self._context.cluster.alive_peers()
         replies, failures = await self._context.rpc.call_all(peers, LIST, None)
         self._of_peers = [view for views in replies.values() for view in views]
         self._collected_at_s = self._context.clock.monotonic()

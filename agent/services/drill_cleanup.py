@@ -26,7 +26,6 @@ from agent.core.enums import Phase
 from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, Tag
 from agent.core.messages import BringInService, Recover
 from agent.core.phrases import Text, message
-from agent.core.protocol_version import DRILL_UNDO_VERSION
 from agent.runtime.context import ServiceContext
 from agent.runtime.move_checks import MoveCause
 from agent.runtime.move_targets import RETRY_INTERVAL_S
@@ -94,11 +93,11 @@ class DrillCleanup:
         context.rpc.register(UNDO, self._handle_request)
 
     async def send(self, owner: NodeId, records: list[Undo], *, discard: bool = False) -> Rejection | None:
-        """Make `owner` store or discard undo records. An agent of an earlier release is sent nothing."""
+        """Make `owner` store or discard undo records."""
         context, request = self._context, _UndoRequest(records, discard)
         if owner == context.me:
             return await self._handle_request(request)
-        if owner not in context.peers or context.cluster.protocol_version(owner) < DRILL_UNDO_VERSION:
+        if owner not in context.peers:
             return None
         try:
             return await context.rpc.call(owner, UNDO, request)

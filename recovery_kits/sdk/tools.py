@@ -273,7 +273,7 @@ class Tools:
     flows: FlowExchange = field(default_factory=FlowExchange, compare=False)
     # The runner behind `start` if there is no `group`. It lets the agent notice a killed application.
     start_without_group: Run | None = field(default=None, compare=False)
-    # Merges the last run of a timer with the reachable nodes, and returns whether all nodes support that.
+    # Merges the last run of a timer with the reachable nodes, and returns whether the agent knows the timer.
     # Only the `systemd` kit uses it.
     share_timer: Callable[[], Awaitable[bool]] = field(
         default=lambda: asyncio.sleep(0, result=False), compare=False

@@ -155,9 +155,8 @@ def _peer_conflicts(backup: Bundle, node: NodeId) -> Iterator[str]:
             f"a different cluster key is in use on {peers}. Copy {config.key_file} and {config.source} "
             f"{advice}."
         )
-    digests = {config.digest, config.text_digest}
     if peers := ", ".join(
-        sorted(peer for peer, frame in heartbeats.items() if frame.config_digest not in digests)
+        sorted(peer for peer, frame in heartbeats.items() if frame.config_digest != config.digest)
     ):
         yield f"a different configuration is active on {peers}. Copy {config.source} {advice}."
 

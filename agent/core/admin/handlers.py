@@ -49,7 +49,6 @@ from agent.core.policy.move_rules import Cause, Guard
 from agent.core.policy.placement import UNREPORTED, describe_unreachable
 from agent.core.policy.reconcile import start_move
 from agent.core.policy.replica_rules import DESYNC_SUBCOMMANDS
-from agent.core.protocol_version import MAINTENANCE_VERSION
 from agent.core.resources import manual_stop
 from agent.core.state import Goal, MoveHistory, TrustOverride
 
@@ -271,6 +270,8 @@ def _move_to(context: NodeContext, name: HierarchyId, node: NodeId, at: Instant)
         return _reject(reason)
     if not _is_alive(context, node):
         return _reject(_describe_unreachable(context, node))
+    if context.state.peers[node].is_unsupported:
+        return _reject(f"{node} runs a release that is too old for a planned move. Upgrade it first")
     report = context.peer_report(node, name)
     if report is None or not report.eligible:
         reason, failed = report.why_not if report else UNREPORTED, _failed_tag(report)
@@ -432,7 +433,10 @@ def _trust_rejection(context: NodeContext, register: Register, command: TrustRep
     if reason := manual_fence.confirmation_request(context, name):
         return reason
     verb, tags = "begin" if command.first else "force", context.machines[name].spec.replicated
-    replica_sets, lose = (in_sync_set.replica_set(context, name, tag) for tag in tags), command.lose_writes_of
+    replica_sets, lose = (
+        (in_sync_set.replica_set(context, name, tag) for tag in tags),
+        command.lose_writes_of or (),
+    )
     return next(
         filter(None, (replicas.rejection(verb, context.state.me, lose=lose) for replicas in replica_sets)), ""
     )
@@ -443,12 +447,6 @@ def _maintain(context: NodeContext, command: Maintain) -> Decision:
     subject = record.hierarchy or record.node
     if record.hierarchy not in {None, *context.machines} or record.node not in {None, *state.cluster.nodes}:
         return _reject(f"there is no hierarchy or node named {subject}")
-    if record.until_ms and context.protocol_version < MAINTENANCE_VERSION:
-        text = (
-            "cannot start maintenance: some nodes run an agent version that does not support it. "
-            "Upgrade those nodes; `kage node list` shows the versions"
-        )
-        return _reject(text)
     key = (record.hierarchy, record.node)
     was_on = any(
         (existing.hierarchy, existing.node) == key and existing.until_ms for existing in state.maintenance

@@ -12,7 +12,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
 from agent.core.authority.arbiter_vote import ArbiterVote
@@ -50,7 +50,6 @@ class ElectionContext:
     peers: dict[NodeId, PeerState]
     store: StoreTracker
     deadlines: Deadlines
-    protocol_version: Callable[[], int]  # Returns the highest protocol version that every node supports.
     report_cache: dict[NodeId, tuple[Report, PeerStates]] = field(
         default_factory=dict
     )  # Cache for `peer_states`.

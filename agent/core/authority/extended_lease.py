@@ -7,8 +7,7 @@ duration (`Cluster.alone_ms`, configured as `arbiter_silence`).
 Invariants:
 - The arbiter's record states the duration, and any candidate waits that long for the vote (`arbiter_vote`). A
   late grant is therefore no reason to extend the lease: too few peers must be reachable.
-- Only an owner with a valid lease requests the extension, and only while the last known protocol version of
-  every node supports such a record. An older agent would wait too briefly, or reject the record permanently.
+- Only an owner with a valid lease requests the extension.
 - Once the peers' grants suffice again, the arbiter's vote counts for at most one more normal lease duration,
   whatever responses have arrived or will arrive. Only after the lease is shortened may the record state the
   normal duration. The node that is the owner at that point rewrites the record as soon as it may take the
@@ -23,7 +22,6 @@ from __future__ import annotations
 from agent.core.authority.election import ARBITER, Election
 from agent.core.authority.state import Claim
 from agent.core.ids import Instant, later
-from agent.core.protocol_version import EXTENDED_LEASE_VERSION
 
 
 def adjust_duration(election: Election, claim: Claim, at: Instant) -> int:
@@ -36,7 +34,7 @@ def adjust_duration(election: Election, claim: Claim, at: Instant) -> int:
     is_isolated = election.shared.missing_votes() > 0 or (
         election.arbiter is not None and election.arbiter.is_extended_by_me
     )
-    if needs_arbiter and is_isolated and election.shared.protocol_version() >= EXTENDED_LEASE_VERSION:
+    if needs_arbiter and is_isolated:
         return max(election.shared.cluster.alone_ms, grant_ms)
     lease.shorten(ARBITER, later(at, grant_ms))
     return grant_ms

@@ -28,7 +28,6 @@ from agent.core.ids import Instant, NodeId, later
 from agent.core.messages import Register
 from agent.core.model import Cluster, VoterList
 from agent.core.phrases import Phrase, message
-from agent.core.protocol_version import FORCED_QUORUM_VERSION
 from agent.core.state import PeerState
 
 # A forced change raises each term to this multiple of the voter list's number. No election reaches that term.
@@ -165,8 +164,8 @@ def _is_undetermined(shared: ElectionContext, name: NodeId, at: Instant) -> bool
 def _survivor_rejection(shared: ElectionContext, elections: Collection[Election]) -> str:
     """Return a rejection if a survivor is too old, cannot write its state or still relies on a lease."""
     for name in shared.live_peers():
-        if shared.peers[name].vocabulary < FORCED_QUORUM_VERSION:
-            return f"{name} runs a release before 0.3.0, which cannot force quorum. Upgrade it first"
+        if shared.peers[name].is_unsupported:
+            return f"{name} runs a release that is too old for this cluster. Upgrade it first"
     if shared.store.error:
         return f"{shared.me} cannot write its state to disk: {shared.store.error}"
     for election in elections:

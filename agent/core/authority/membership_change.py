@@ -46,7 +46,6 @@ from agent.core.enums import PeerStanding
 from agent.core.ids import FOREVER, Instant, NodeId, later
 from agent.core.model import FIRST_VOTERS, Cluster, VoterList
 from agent.core.phrases import message
-from agent.core.protocol_version import VOTER_LIST_VERSION
 
 
 def change_rejection(
@@ -140,8 +139,8 @@ def _remaining_peer_rejection(shared: ElectionContext, name: NodeId, after: Clus
     peer = shared.peers[name]
     if peer.standing is not PeerStanding.ALIVE:
         return f"{name} is unreachable, and every node that stays in the cluster must be reachable"
-    if peer.vocabulary < VOTER_LIST_VERSION:
-        return f"{name} runs release 0.1.0, which cannot change voters while services run. Upgrade it first"
+    if peer.is_unsupported:
+        return f"{name} runs a release that is too old for this cluster. Upgrade it first"
     return (
         ""
         if _uses_current_or_new_list(shared, name, after)

@@ -55,7 +55,6 @@ class QuorumBased(AuthorityMode):
         *,
         peers: dict[NodeId, PeerState],
         other_durable: Callable[[], DurableState],  # Returns the rest of the node's durable state.
-        protocol_version: Callable[[], int],  # Returns the highest protocol version that every node supports.
         deadlines: Deadlines,
     ) -> None:
         super().__init__(ownership, StoreTracker(ownership, self._durable_state, deadlines))
@@ -74,7 +73,6 @@ class QuorumBased(AuthorityMode):
             peers=peers,
             store=self._store,
             deadlines=deadlines,
-            protocol_version=protocol_version,
         )
         self._elections = {
             name: Election(name, election_state, self._shared) for name, election_state in state.seats.items()

@@ -39,14 +39,14 @@ def _sort_key(register: Register, hierarchy: Hierarchy) -> tuple[int, int, bool,
 
 
 def inherit_definition(received: Register, local: Register) -> Register:
-    """Return a received register, with the local definition if an older agent has dropped that field."""
+    """Return a received register, with the local definition if an unsupported peer has dropped it."""
     if received.definition is not None or local.definition is None:
         return received
     return replace(received, definition=local.definition)
 
 
 def is_copy(reported: Register, register: Register) -> bool:
-    """Return whether a peer's register equals `register`, apart from fields that an older agent drops."""
+    """Return whether a peer's register equals `register`, apart from fields that an unsupported peer drops."""
     if bool(reported.generations) != bool(register.generations):
         reported = replace(reported, generations=register.generations)
     return inherit_definition(reported, register) == register

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from agent.core import peer_versions
 from agent.core.conditions import Condition
 from agent.core.context import NodeContext
 from agent.core.effects import Kind
@@ -34,6 +35,7 @@ def find_conditions(context: NodeContext) -> Iterator[Condition]:
         yield Condition(Kind.ISOLATED, "isolation_check", message("still-isolated", node=me))
     if not state.addressed:
         yield Condition(Kind.ISOLATED, "addresses", message("not-addressed", node=me))
+    yield from peer_versions.find_conditions(state.peers)
     for name, machine in context.machines.items():
         if machine.state.reported_superseded:
             yield Condition(

@@ -24,7 +24,6 @@ from agent.core.enums import PeerStanding, Quorum
 from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, later
 from agent.core.phrases import message
 from agent.core.policy.vote_count import count_votes
-from agent.core.protocol_version import DEPARTURE_VERSION
 from agent.core.state import PeerState
 
 # The owner's role
@@ -142,18 +141,14 @@ def _stopping_peers(context: NodeContext) -> tuple[NodeId, ...]:
 
 
 def awaited_owners(context: NodeContext) -> list[NodeId]:
-    """Return the running owners, and the candidates of this node's votes, that have not dismissed it yet.
-
-    An owner of an older release dismisses no voter, so it is not awaited.
-    """
+    """Return the running owners, and the candidates of this node's votes, that have not dismissed it yet."""
     state = context.state
     if state.cluster.quorum is not Quorum.MAJORITY:
         return []
     return [
         node
         for node, peer in state.peers.items()
-        if peer.vocabulary >= DEPARTURE_VERSION
-        and _is_running(context, peer)
+        if _is_running(context, peer)
         and _may_own_hierarchy(context, node)
         and (
             peer.standing is not PeerStanding.ALIVE

@@ -187,6 +187,7 @@ def _candidate(context: NodeContext, node: NodeId, name: HierarchyId, at: Instan
         has_active_resources=runs_some,
         reach=reach,
         readiness=report.ready if report is not None else None,
+        is_unsupported=peer_status is PeerStanding.ALIVE and context.state.peers[node].is_unsupported,
     )
 
 

@@ -24,7 +24,6 @@ from agent.core.enums import Holds, PeerStanding, Trust
 from agent.core.events import GenerationWritten
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag
 from agent.core.messages import Generation, Register, ReplicaReport
-from agent.core.protocol_version import GENERATION_VERSION
 
 _UNREAD = (Holds.UNKNOWN, Holds.UNREADABLE)  # A volume is unreadable until EC2 has attached it.
 
@@ -45,7 +44,7 @@ def may_record(context: NodeContext, name: HierarchyId, at: Instant) -> bool:
     """Return whether this node can record a generation without delaying another change of the register."""
     return (
         name in context.machines
-        and context.protocol_version >= GENERATION_VERSION
+        and not _has_unsupported_peer(context)
         and context.authority.status(name, at) is AuthorityStatus.HELD
         and context.authority.is_committed(name)
         and not (context.state.stopping or context.authority.register(name).unattended)
@@ -75,14 +74,14 @@ def is_only_change(context: NodeContext, name: HierarchyId) -> bool:
 
 
 def discard_void_records(context: NodeContext, name: HierarchyId, trust: Trust) -> list[Effect]:
-    """Delete the owner's records after an operator has chosen its replica, or after a peer's downgrade.
+    """Delete the owner's records after an operator has chosen its replica, or beside an unsupported peer.
 
-    An older agent drops the records, and no new one is made while it is in the cluster.
+    Such a peer may drop the records, so no new one is made while it is alive.
     """
     register = context.authority.register(name)
     if trust is Trust.FORCED:
         context.machines[name].state.forced_term = register.term
-    if register.generations and (trust is not Trust.IN_SYNC or _has_older_peer(context)):
+    if register.generations and (trust is not Trust.IN_SYNC or _has_unsupported_peer(context)):
         return context.authority.update_register(replace(register, generations=()))
     return []
 
@@ -162,8 +161,5 @@ def _live_peer_replicas(context: NodeContext, name: HierarchyId) -> dict[NodeId,
     return replicas
 
 
-def _has_older_peer(context: NodeContext) -> bool:
-    return any(
-        peer.standing is PeerStanding.ALIVE and peer.vocabulary < GENERATION_VERSION
-        for peer in context.state.peers.values()
-    )
+def _has_unsupported_peer(context: NodeContext) -> bool:
+    return any(peer.is_unsupported for peer in context.state.peers.values())

@@ -22,7 +22,6 @@ from agent.core.ids import HierarchyId, Instant, NodeId, later
 from agent.core.phrases import message
 from agent.core.policy import maintenance, ordering
 from agent.core.policy.eligibility import ineligibility
-from agent.core.protocol_version import TRIAL_VERSION
 from agent.core.state import Goal, Handover
 
 RESTART_WINDOW_MS = 60_000  # how long a revoked leave tries to take back a hierarchy in maintenance
@@ -81,7 +80,7 @@ def _awaits_clients(
     state, hierarchy = context.state, context.machines[name].state
     pending, target = hierarchy.handover, state.peers[owner]
     is_emptied = state.leave is not None or maintenance.node_record(state, state.me) is not None
-    can_return = target.vocabulary >= TRIAL_VERSION and not hierarchy.hands_off
+    can_return = not hierarchy.hands_off
     if not (pending and target.report and is_emptied and can_return) or ineligibility(context, name, at):
         return False
     context.deadlines.reevaluate_unless_skipped()  # The result of a probe marks no hierarchy as dirty.

@@ -90,10 +90,7 @@ def has_expired(context: NodeContext, record: Maintenance, at: Instant) -> bool:
     if context.deadlines.passed(timer.ends_at, at):
         return True
     is_grace_over = context.deadlines.passed(later(timer.since, state.cluster.startup_grace_ms), at)
-    return all(
-        _agrees(peer, timer.key, is_origin=name == record.by, is_grace_over=is_grace_over)
-        for name, peer in state.peers.items()
-    )
+    return all(_agrees(peer, timer.key, is_grace_over=is_grace_over) for peer in state.peers.values())
 
 
 def ends_within(context: NodeContext, record: Maintenance, lead_ms: int, at: Instant) -> bool:
@@ -138,7 +135,7 @@ def _turn(context: NodeContext, record: Maintenance) -> int:
     return sorted(live, key=lambda node: node != record.by).index(context.state.me)
 
 
-def _agrees(peer: PeerState, key: str, *, is_origin: bool, is_grace_over: bool) -> bool:
+def _agrees(peer: PeerState, key: str, *, is_grace_over: bool) -> bool:
     """Return whether a peer has no objection to ending the maintenance by estimate."""
     if peer.standing in (PeerStanding.LOST, PeerStanding.LEFT):
         return True
@@ -147,8 +144,7 @@ def _agrees(peer: PeerState, key: str, *, is_origin: bool, is_grace_over: bool) 
     for reported in peer.report.maintenance_left:
         if reported.key == key:
             return not reported.left_ms
-    # An agent of an earlier release reports no timer, and ends the maintenance that it started by itself.
-    return not is_origin or all(timer_key(record) != key for record in peer.report.maintenance)
+    return True
 
 
 def _end(state: NodeState, timer: MaintenanceTimer) -> Instant:

@@ -52,6 +52,7 @@ class MoveRule(NamedTuple):
 
     criteria: tuple[Criterion, ...]  # The most important comes first. The configured priority breaks ties.
     guards: tuple[Guard, ...] = ()
+    is_optional: bool = False  # The move ends no outage, so it does not go to an unsupported peer.
 
 
 # Reach comes first, because a node that reaches fewer targets would hand the hierarchy on.
@@ -61,13 +62,15 @@ _VACANCY = (Criterion.AVOIDANCE, Criterion.LAST_OWNER, Criterion.ACTIVE)
 _RESTARTABLE = (Guard.FENCING, Guard.ORDER)
 
 RULES: dict[Cause, MoveRule] = {
-    Cause.OPERATOR: MoveRule(_HANDOVER, _RESTARTABLE),
-    Cause.MAINTENANCE: MoveRule(_HANDOVER, (Guard.MAINTENANCE, Guard.BACKOFF, *_RESTARTABLE)),
+    Cause.OPERATOR: MoveRule(_HANDOVER, _RESTARTABLE, is_optional=True),
+    Cause.MAINTENANCE: MoveRule(
+        _HANDOVER, (Guard.MAINTENANCE, Guard.BACKOFF, *_RESTARTABLE), is_optional=True
+    ),
     Cause.SHUTDOWN: MoveRule(_HANDOVER, (Guard.MAINTENANCE,)),
     Cause.FAILURE: MoveRule(_HANDOVER, (Guard.MAINTENANCE,)),
     Cause.REACH: MoveRule(_HANDOVER, (Guard.MAINTENANCE, *_RESTARTABLE)),
     # Any other order than the priority would cause a second switchback.
-    Cause.SWITCHBACK: MoveRule((), (Guard.MAINTENANCE, *_RESTARTABLE)),
+    Cause.SWITCHBACK: MoveRule((), (Guard.MAINTENANCE, *_RESTARTABLE), is_optional=True),
     Cause.RESTART: MoveRule((), _RESTARTABLE),
     # A hierarchy without a live owner is already down, so only `preconditions` can delay its start.
     Cause.TAKEOVER: MoveRule((Criterion.SUCCESSOR, Criterion.READINESS, *_VACANCY)),

@@ -30,7 +30,7 @@ UNREACHABLE_PHRASES: dict[PeerStanding | None, Phrase] = {
 }
 UNREACHABLE_REASONS = {status: describe(phrase) for status, phrase in UNREACHABLE_PHRASES.items()}
 UNREPORTED = describe(message("unfit-unreported"))
-# A node without a result, such as one of an earlier release, is not at a disadvantage.
+# A node that has no result yet is not at a disadvantage.
 _READINESS_PENALTIES = {
     None: 0,
     ReadinessState.READY: 0,
@@ -52,6 +52,7 @@ class Candidate:
     avoided: int = 0  # The number of hierarchies in `avoid` that the node runs or is about to run.
     reach: int = 0  # How many more network targets the node reaches than the owner; 0 if that is unknown.
     readiness: ReadinessState | None = None
+    is_unsupported: bool = False  # See `peer_versions`.
 
     @property
     def is_eligible(self) -> bool:
@@ -120,7 +121,8 @@ def rank_candidates(
     hierarchy: Hierarchy, register: Register, candidates: Iterable[Candidate], cause: Cause = Cause.PLACEMENT
 ) -> list[Candidate]:
     """Return the live, eligible candidates, starting with the node that should run the hierarchy."""
-    criteria = RULES[cause].criteria
+    rule = RULES[cause]
+    criteria = rule.criteria
 
     def key(candidate: Candidate) -> list[int]:
         is_active = candidate.has_active_resources and Criterion.ACTIVE in criteria
@@ -134,7 +136,11 @@ def rank_candidates(
         }
         return [*[penalties[criterion] for criterion in criteria], hierarchy.rank(candidate.node)]
 
-    eligible = [candidate for candidate in candidates if candidate.can_take_over]
+    eligible = [
+        candidate
+        for candidate in candidates
+        if candidate.can_take_over and not (rule.is_optional and candidate.is_unsupported)
+    ]
     return sorted(eligible, key=key) if len(eligible) > 1 else eligible
 
 

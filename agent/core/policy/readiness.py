@@ -6,7 +6,7 @@ for the other's turn, or both would campaign.
 Invariants:
 - A standby does not change its reported readiness once the owner has been silent for half of `dead_after`.
   The other half lets its last change reach the other standbys before any of them declares the owner lost.
-- Readiness orders a takeover only if every node supports that, and an election settles any disagreement.
+- Readiness orders a takeover only if an election settles any disagreement.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from agent.core.events import ReadinessChecked
 from agent.core.ids import HierarchyId, Instant
 from agent.core.policy.move_rules import Cause
 from agent.core.policy.vote_count import arbiter_errors
-from agent.core.protocol_version import READINESS_VERSION
 
 
 def handle_results(context: NodeContext, event: ReadinessChecked) -> None:
@@ -41,9 +40,7 @@ def is_frozen(context: NodeContext, name: HierarchyId, at: Instant) -> bool:
 
 def takeover_cause(context: NodeContext, name: HierarchyId) -> Cause:
     """Return the row of `move_rules` that orders the nodes when the hierarchy has no live owner."""
-    is_agreed = (
-        context.state.cluster.quorum is Quorum.MAJORITY and context.protocol_version >= READINESS_VERSION
-    )
+    is_agreed = context.state.cluster.quorum is Quorum.MAJORITY
     has_owner = context.authority.register(name).owner is not None
     return Cause.TAKEOVER if has_owner and is_agreed and not _lacks_arbiter(context) else Cause.PLACEMENT
 

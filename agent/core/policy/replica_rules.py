@@ -167,12 +167,10 @@ class ReplicaSet:
             replica=first,
         )
 
-    def rejection(self, subcommand: str, node: str, *, lose: Collection[str] | None = ()) -> str:
+    def rejection(self, subcommand: str, node: str, *, lose: Collection[str] = ()) -> str:
         """Return the reason for rejecting a subcommand on the replica of `node`, or "" to allow it.
 
-        `lose` lists the nodes whose writes the operator has agreed to lose. None means that an older agent
-        obtained the confirmation but does not forward the list. The confirmation then covers only the
-        replicas that are not usable, such as those on unreachable nodes.
+        `lose` lists the nodes whose writes the operator has agreed to lose.
         """
         replica = self.replica_on(node)
         match subcommand:
@@ -181,9 +179,9 @@ class ReplicaSet:
             case "begin":
                 return self._begin_rejection(replica) or self.unconfirmed_loss(subcommand, node, lose)
             case "unconvert":
-                return self._unconvert_rejection(replica, lose or ())
+                return self._unconvert_rejection(replica, lose)
             case "create" | "convert":
-                return self._create_rejection(replica, lose or ())
+                return self._create_rejection(replica, lose)
             case "wipe":
                 return self._wipe_rejection(replica)
             case _ if subcommand in DESYNC_SUBCOMMANDS and replica.in_sync:
@@ -201,11 +199,10 @@ class ReplicaSet:
             else "the contents of its disk"
         )
 
-    def unconfirmed_loss(self, subcommand: str, node: str, lose: Collection[str] | None) -> str:
+    def unconfirmed_loss(self, subcommand: str, node: str, lose: Collection[str]) -> str:
         """Return a rejection if `force` or `begin` may lose writes of a node not listed in `lose`, or ""."""
         names = self.nodes_at_risk(node)
-        usable = {replica.node for replica in self.replicas if replica.is_usable}
-        unconfirmed = [name for name in names if (name in usable if lose is None else name not in lose)]
+        unconfirmed = [name for name in names if name not in lose]
         if not unconfirmed:
             return ""
         command = f"kage mirror {'create' if subcommand == 'begin' else subcommand} {self.tag} {node}"

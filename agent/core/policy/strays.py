@@ -144,19 +144,9 @@ def delays_own_start(context: NodeContext, machine: HierarchyMachine, at: Instan
     return True
 
 
-def to_report(context: NodeContext, machine: HierarchyMachine) -> tuple[Tag, ...]:
-    """Return the strays that this node reports to its peers.
-
-    An owner of release 0.3.0 waits for every reported stray. While an owner waits, the report therefore omits
-    the strays of the resources that work there, which this node will not stop.
-    """
-    found, name = machine.confirmed_strays if machine.state.stuck else machine.strays, machine.spec.name
-    owner = context.authority.register(name).owner if found else None
-    report = live_report(context, owner, name) if owner is not None else None
-    if report is None or not report.awaits_standbys or _is_sweeping(machine):
-        return found
-    missing = _missing(report.resources)
-    return tuple([tag for tag in found if tag in missing])
+def to_report(machine: HierarchyMachine) -> tuple[Tag, ...]:
+    """Return the strays that this node reports to its peers."""
+    return machine.confirmed_strays if machine.state.stuck else machine.strays
 
 
 def awaits_standbys(machine: HierarchyMachine) -> bool:

@@ -32,7 +32,6 @@ from agent.core.policy.eligibility import (
     replica_trust,
 )
 from agent.core.policy.placement import PlacementView, placement_blocker, takeover_reason
-from agent.core.protocol_version import CAMPAIGN_ROUNDS_VERSION
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Candidacy
 
@@ -133,8 +132,6 @@ def _placement_view(context: NodeContext, name: HierarchyId, at: Instant) -> Pla
         # would campaign at the same time, and either could win.
         lost_at = free_since if free_since is not None else at
         votes_free_at = max(votes_free_at, later(lost_at, runs_ms - cluster.heartbeat.dead_after_ms))
-    # An older agent keeps its short turns, and would overtake the nodes that are ranked before it.
-    rounds = campaign_rounds(cluster) if context.protocol_version >= CAMPAIGN_ROUNDS_VERSION else 1
     return PlacementView(
         me=context.state.me,
         at=at,
@@ -145,7 +142,7 @@ def _placement_view(context: NodeContext, name: HierarchyId, at: Instant) -> Pla
         grace_until=_grace_until(context, name, at),
         free_since=free_since if free_since is not None else at,
         votes_free_at=votes_free_at if cluster.quorum is Quorum.MAJORITY else NEVER,
-        turn_delay_ms=cluster.heartbeat.dead_after_ms * rounds,
+        turn_delay_ms=cluster.heartbeat.dead_after_ms * campaign_rounds(cluster),
         cause=readiness.takeover_cause(context, name),
     )
 

@@ -35,7 +35,6 @@ from agent.core.model import Hierarchy
 from agent.core.node import Node
 from agent.core.phrases import message
 from agent.core.policy import maintenance, reachability
-from agent.core.protocol_version import CLIENT_PATH_VERSION, RESTART_PROBE_VERSION
 from agent.runtime.client_paths.local_ports import listens_only_on_loopback, serves_another_resource
 from agent.runtime.client_paths.probes import build_probe
 from agent.runtime.client_paths.returns import MoveReturns
@@ -359,8 +358,7 @@ class ClientPathMonitor:
             if is_mine
             else self._report_of(owner) and core.peer_report(owner, spec.name)
         )
-        has_older_peer = any(peer.vocabulary < RESTART_PROBE_VERSION for peer in core.state.peers.values())
-        if not (state and state.restart and state.restart.pending) or has_older_peer:
+        if not (state and state.restart and state.restart.pending):
             return
         probers = [node for node in (self._remote_prober(spec, owner), owner) if node]
         for target in (target for target in self._targets(spec, owner) if target.tag not in serving):
@@ -433,15 +431,11 @@ class ClientPathMonitor:
         return [detected] if detected and (detected in worked or not worked) else sorted(worked)
 
     def _report_of(self, node: NodeId) -> Report | None:
-        """Return the report of a node that is reachable and supports these probes, or None."""
+        """Return the report of a node that is reachable, or None."""
         state = self._node.state
         if (peer := state.peers.get(node)) is None:
             return state.published if node == state.me else None
-        return (
-            peer.report
-            if peer.standing is PeerStanding.ALIVE and peer.vocabulary >= CLIENT_PATH_VERSION
-            else None
-        )
+        return peer.report if peer.standing is PeerStanding.ALIVE else None
 
     def _reported_by(self, node: NodeId) -> tuple[ClientPathReport, ...]:
         return report.client_paths if (report := self._report_of(node)) else ()

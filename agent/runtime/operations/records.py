@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from agent.comm.rpc import Method, PeerRpc, json_of
 from agent.config.model import Config
 from agent.core.ids import HierarchyId, NodeId
-from agent.core.protocol_version import OPERATION_VERSION
+from agent.i18n import in_english
 from agent.runtime.record_file import DISK_TIMEOUT_S, RecordFile
 from agent.runtime.view import ClusterView
 from agent.system.blocking import DiskRunner
@@ -137,7 +137,7 @@ class OperationRecords:
     async def synchronize(self, timeout_s: float | None = None) -> list[NodeId]:
         """Exchange the records with all live peers, and return those that did not respond."""
         await self._detect_interruptions()
-        return await self._exchange(self._live_peers(), timeout_s)
+        return await self._exchange(self._cluster.alive_peers(), timeout_s)
 
     async def run(self) -> None:
         """Watch this node's commands, and inform the peers that have missed a change, until cancelled."""
@@ -149,7 +149,11 @@ class OperationRecords:
             await self._detect_interruptions()
             incarnation_of = self._cluster.incarnation_of
             await self._exchange(
-                [peer for peer in self._live_peers() if self._informed.get(peer) != incarnation_of(peer)]
+                [
+                    peer
+                    for peer in self._cluster.alive_peers()
+                    if self._informed.get(peer) != incarnation_of(peer)
+                ]
             )
             if not self.list_open() and {self.me, *self._informed} >= set(self._get_config().cluster.nodes):
                 self._changed.clear()
@@ -167,6 +171,8 @@ class OperationRecords:
         if conflict := find_conflict():
             return conflict
         resumes = any(other.node == self.me for other in list_others())
+        if not resumes and (unsupported := self._cluster.describe_unsupported_peer()):
+            return in_english(unsupported)
         number = 1 + max((other.number for other in self._records.values()), default=0)
         record = replace(record, number=number, time=time.time())
         self._merge([record])
@@ -194,10 +200,6 @@ class OperationRecords:
             self._merge([replace(record, state=state, is_pinned=is_pinned, revision=record.revision + 1)])
             self.interrupted.set()
 
-    def _live_peers(self) -> list[NodeId]:
-        cluster = self._cluster
-        return [peer for peer in cluster.alive_peers() if cluster.protocol_version(peer) >= OPERATION_VERSION]
-
     async def _exchange(self, peers: list[NodeId], timeout_s: float | None = None) -> list[NodeId]:
         await self._save()
         replies, failures = await self._rpc.call_all(
@@ -208,7 +210,7 @@ class OperationRecords:
             if set(records) == set(self._records.values()):
                 self._informed[peer] = self._cluster.incarnation_of(peer)
         await self._save()
-        return [peer for peer in self._live_peers() if peer in failures]
+        return [peer for peer in self._cluster.alive_peers() if peer in failures]
 
     async def _handle_exchange(self, records: list[OperationRecord]) -> list[OperationRecord]:
         self._merge(records)

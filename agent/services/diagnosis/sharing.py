@@ -12,7 +12,6 @@ import msgspec
 
 from agent.comm.rpc import EMPTY, Method, json_of
 from agent.core.ids import NodeId
-from agent.core.protocol_version import DIAGNOSIS_VERSION
 from agent.runtime.context import ServiceContext
 from agent.system.causes import Cause
 
@@ -73,8 +72,7 @@ class SharedCauses:
         due = {
             peer: cluster.incarnation_of(peer)
             for peer in cluster.alive_peers()
-            if cluster.protocol_version(peer) >= DIAGNOSIS_VERSION
-            and (own.causes or peer in self._delivered)
+            if (own.causes or peer in self._delivered)
             and self._delivered.get(peer) != (cluster.incarnation_of(peer), own.revision)
         }
         for peer, incarnation in due.items():  # A request may arrive although its response is lost.

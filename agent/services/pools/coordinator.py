@@ -22,7 +22,6 @@ from agent.core.effects import Kind, Severity
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.output import separate_output, with_output
 from agent.core.phrases import message
-from agent.core.protocol_version import POOL_MAINTENANCE_VERSION
 from agent.i18n import in_english
 from agent.pools import rolling
 from agent.pools.health import Policy
@@ -477,12 +476,6 @@ class Coordinator:
             return Result.rejected(
                 message("pool-not-on-node", pool=spec.name, node=order.node, nodes=spec.nodes)
             )
-        if (
-            order.do == MAINTENANCE
-            and order.for_s != 0
-            and self._context.protocol_version < POOL_MAINTENANCE_VERSION
-        ):
-            return Result.rejected(message("pool-maintenance-unsupported"))
         async with self._state_lock:
             pool_states = self._replicator.state.pools
             current, at_ms = pool_states.get(spec.name, PoolState()), self._context.clock.time_ms()

@@ -23,9 +23,7 @@ from msgspec.structs import replace
 
 from agent.comm.rpc import Method, json_of
 from agent.core.effects import Kind
-from agent.core.enums import Phase
 from agent.core.ids import HierarchyId, Tag
-from agent.core.protocol_version import SPACE_VERSION
 from agent.runtime.context import ServiceContext
 from agent.services.space.gauge import Gauge
 from agent.services.space.records import SpaceRecord, describe, judge, to_view
@@ -192,17 +190,8 @@ class SpaceMonitor:
             self._set_condition(record, announce=False)
 
     def _list_shown(self) -> list[SpaceRecord]:
-        """Return the measurements, except for the hierarchies that now run on a node which takes none."""
-        cluster = self._context.cluster
-        older = [peer for peer in cluster.alive_peers() if cluster.protocol_version(peer) < SPACE_VERSION]
-        return [
-            record
-            for record in self._records.values()
-            if record.space is not None
-            and not any(
-                cluster.phase_on(peer, HierarchyId(record.hierarchy)) is Phase.RUNNING for peer in older
-            )
-        ]
+        """Return the records that have a measurement."""
+        return [record for record in self._records.values() if record.space is not None]
 
     def _merge(self, records: Iterable[SpaceRecord], *, is_fresh: bool = True) -> None:
         now = self._context.clock.monotonic()
@@ -233,8 +222,7 @@ class SpaceMonitor:
                 del self._updated_at[key]
 
     async def _exchange(self) -> None:
-        cluster = self._context.cluster
-        peers = [peer for peer in cluster.alive_peers() if cluster.protocol_version(peer) >= SPACE_VERSION]
+        peers = self._context.cluster.alive_peers()
         # A peer that does not respond receives the records in the next round.
         replies, _ = await self._context.rpc.call_all(peers, EXCHANGE, list(self._records.values()))
         for records in replies.values():
