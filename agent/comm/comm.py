@@ -285,7 +285,7 @@ class Comm:
     async def find_dropped_size(self, peer: NodeId, path: PathId, timeout_s: float) -> int | None:
         """Send a packet as large as the MTU of both nodes allows, and return its size if the path drops it.
 
-        Return 0 if it arrives. Return None if the result is unknown, because even a small probe gets no reply.
+        Return 0 if it arrives, or None if even a small probe gets no reply.
         """
         if not (mtu := await self._datagrams.probe(peer, path, timeout_s)):
             return None

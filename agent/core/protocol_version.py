@@ -1,11 +1,12 @@
 """Protocol version negotiation, which lets agents of different releases work in one cluster.
 
-A cluster is upgraded one node at a time, and an agent cannot interpret values that were added after its
-release. Each agent therefore announces its protocol version (the field `vocabulary`) in its heartbeats.
+A cluster is upgraded one node at a time from the previous release, whose agents cannot interpret values that
+were added since. Each agent therefore announces its protocol version (the field `vocabulary`) in its
+heartbeats. `peer_versions` has the rules for a peer of an even older release.
 
 Invariants:
 - The cluster's version is the lowest version that any node last announced. A node that is down counts with
-  its last known version, and a node that has never been reached counts as the first release.
+  its last known version, and a node that has never been reached counts as the previous release.
 - An enum value or field of a newer version is not sent. It is replaced by the closest older value or by the
   field's default.
 - A message or command is not sent to a node that does not know its type.
@@ -16,7 +17,8 @@ Invariants:
 
 Register every addition that peers can receive in the tables below, under `CURRENT_VERSION`. Increment that
 constant with the first addition after a release. `tests/released/test_protocol_version.py` fails if an
-addition is not registered.
+addition is not registered. After a release, raise `OLDEST_SUPPORTED_VERSION`, and delete the constants and
+the entries that it has reached, together with the code that reads them.
 """
 
 from __future__ import annotations
@@ -29,72 +31,23 @@ from typing import Any, Final, TypeVar, cast
 
 from agent.core.enums import Action, Holds, Phase, ReadinessState, Reason, ResourceState
 from agent.core.messages import (
-    BringInService,
-    ClientPathReport,
     Forward,
-    HierarchyReport,
-    Maintain,
     Message,
-    ReachabilityReport,
     Register,
-    ReplicaReport,
-    Report,
     ResourceReport,
-    Restart,
-    RpcRequest,
-    RpcResponse,
-    TrustReplica,
 )
 
-FIRST_VERSION = 1  # the version of release 0.1.0, whose heartbeats announce none
-CURRENT_VERSION = 8  # the version of this agent; releases 0.2.0 to 0.7.0 have versions 2 to 7
+FIRST_VERSION = 1  # the version of a heartbeat that announces none
+CURRENT_VERSION = 8  # the version of this agent
 OLDEST_SUPPORTED_VERSION = 7  # the version of the previous release, the only other one that a cluster may mix
-MAINTENANCE_VERSION = 2  # the first version that supports maintenance
-# The first version that reads an extended lease from the arbiter's record (`authority.extended_lease`).
-EXTENDED_LEASE_VERSION = 2
-# The first version that checks the voter list in the arbiter's record (`authority.membership`).
-VOTER_LIST_VERSION = 2
-DEPARTURE_VERSION = 3  # the first version that dismisses stopping voters (`policy.departure`)
-DEFINITION_VERSION = 3  # the first version that records definitions in registers (`policy.definitions`)
 KEY_ALIASES = 3  # the first version that reads the key spellings of `agent.config.aliases`
-DRILL_UNDO_VERSION = 3  # the first version with the RPC `drill-undo` (`agent.services.drill_cleanup`)
-TAKEOVER_NEEDS_VERSION = 3  # the first version with the RPC `takeover-needs` (`agent.runtime.readiness`)
-TARGET_CHECK_VERSION = 3  # the first version with the RPC `check-access` (`agent.runtime.move_targets`)
-FORCED_QUORUM_VERSION = 3  # the first version that reads `cluster.forced` (`authority.forced_quorum`)
 OVERRIDE_SYNC_VERSION = 3  # the first version with the RPC `balancer-overrides` (`pools.override_sync`)
-POOL_MAINTENANCE_VERSION = 3  # the first version that stores the maintenance of a pool (`agent.pools.state`)
 READINESS_VERSION = 4  # the first version that reports readiness and ranks by it (`policy.readiness`)
-OBSTACLES_VERSION = 4  # the first version with the RPC `stop-obstacles` (`agent.runtime.stop_obstacles`)
-CLIENT_PATH_VERSION = 4  # the first version that probes virtual addresses (`agent.runtime.client_paths`)
-TRIAL_VERSION = 5  # the first version with the RPC `clear-trial` (`agent.runtime.service_records`)
 SEQUENCE_VERSION = 5  # the first version with the RPC `begin-sequence` (`agent.api.routes.sequences`)
-FAILURE_CHECK_VERSION = 5  # the first version with the RPC `check-failures` (`agent.runtime.move_targets`)
-OUTAGE_CHECK_VERSION = 6  # the first version with the RPC `check-outage` (`agent.runtime.move_targets`)
-RESTART_PROBE_VERSION = 5  # the first version that probes virtual addresses during a restart
-TIMER_VERSION = 5  # the first version with the RPC `timer-stamp` (`agent.runtime.timer_stamps`)
-FOOTPRINT_VERSION = 6  # the first version with the RPC `footprints` (`agent.runtime.footprints`)
-CONDITIONS_VERSION = 4  # the first version with the RPC `conditions` (`agent.services.conditions`)
-DATAGRAM_VERSION = 3  # the first version that accepts messages and probes over UDP (`agent.comm.datagrams`)
-CAMPAIGN_ROUNDS_VERSION = 4  # the first version whose turns grow with the hierarchies (`policy.placement`)
-GENERATION_VERSION = 6  # the first version that records generations in registers (`policy.generations`)
 RESTART_VERSION = 4  # the first version with the command `Restart`
-START_CHECK_VERSION = 4  # the first version with the RPC `check-start` (`agent.runtime.move_targets`)
-TARGET_PROBE_VERSION = 7  # the first version with the RPC `probe-clients` (`agent.runtime.move_targets`)
 OUTPUT_VERSION = 8  # the first version that keeps output out of its sentences (`agent.core.output`)
-SPACE_VERSION = 7  # the first version with the RPC `free-space` (`agent.services.space`)
-DIAGNOSIS_VERSION = 7  # the first version with the RPC `diagnoses` (`agent.services.diagnosis`)
-BYSTANDERS_VERSION = 7  # the first version with the RPC `stop-bystanders` (`agent.runtime.bystanders`)
-PORT_CHECK_VERSION = 7  # the first version with the RPC `probe-ports` (`agent.runtime.blocked_ports`)
 PREVIEW_VERSION = 7  # the first version with the RPC `follow-preview` (`agent.services.config_files`)
 RENEWAL_VERSION = 8  # the first version that renews expiring maintenance (`policy.maintenance_renewal`)
-HISTORY_VERSION = 6  # the first version that keeps a history of compared files
-COMPARISON_VERSION = 4  # the first version that compares directories and packages, and copies files
-CERTIFICATE_RULE_VERSION = 7  # the first version that compares only a server's certificate by its expiry
-SELINUX_VERSION = 6  # the first version that compares SELinux
-ESSENTIALS_VERSION = 6  # the first version that has the RPCs of `agent.runtime.essentials`
-USED_PATHS_VERSION = 7  # the first version with the RPCs `used-paths` and `examine-paths`
-SURVEY_VERSION = 5  # the first version that compares all of /etc
-SEARCH_VERSION = 6  # the first version that has the RPCs of `agent.services.config_files.search`
 HOST_REQUEST_VERSION = 4  # the first version that has host requests and start guards
 RESTORE_MARKER_VERSION = 5  # the first version that obeys the marker of an unfinished restore
 OPERATION_VERSION = 6  # the first version that has the records of guided operations
@@ -124,78 +77,14 @@ class NewEnumMember:
     fallback: Enum | None  # the closest older member; None leaves the optional field empty
 
 
-NEW_ENUM_MEMBERS: dict[Enum, NewEnumMember] = {
-    Reason.PROMISED: NewEnumMember(since=2, fallback=None),
-    Reason.UNREACHED: NewEnumMember(since=2, fallback=Reason.VOTES),
-    Reason.ARBITER_BOUND: NewEnumMember(since=2, fallback=Reason.VOTES),
-    Reason.CAMPAIGNING: NewEnumMember(since=2, fallback=None),
-    Reason.MAINTENANCE: NewEnumMember(since=2, fallback=None),
-    Reason.START_ORDER: NewEnumMember(since=3, fallback=None),
-    Reason.STOP_ORDER: NewEnumMember(since=3, fallback=None),
-}
-# Fields added after the first release, with the lowest cluster version in which they are sent. A field with
-# `FIRST_VERSION` is always sent, so it must be safe for an older agent to ignore it.
+NEW_ENUM_MEMBERS: dict[Enum, NewEnumMember] = {}
+# The fields that the previous release lacks, with the lowest cluster version in which they are sent. A field
+# with `OLDEST_SUPPORTED_VERSION` is always sent, so it must be safe for an older agent to ignore it.
 NEW_FIELDS: dict[tuple[type, str], int] = {
-    (HierarchyReport, "touches"): FIRST_VERSION,
-    (ResourceReport, "output"): FIRST_VERSION,  # It is only displayed.
-    (HierarchyReport, "copies"): FIRST_VERSION,
-    (HierarchyReport, "failed"): FIRST_VERSION,
-    (HierarchyReport, "reach"): FIRST_VERSION,
-    (ReachabilityReport, "cut_off"): FIRST_VERSION,
-    (HierarchyReport, "restart"): FIRST_VERSION,
-    (HierarchyReport, "yielded"): FIRST_VERSION,
-    (HierarchyReport, "phrase"): FIRST_VERSION,
-    (HierarchyReport, "ready"): FIRST_VERSION,  # It orders a takeover only from `READINESS_VERSION` on.
-    # An older standby reports no strays, and an older owner does not wait for them to stop.
-    (HierarchyReport, "strays"): FIRST_VERSION,
-    (HierarchyReport, "seen_at_boot"): FIRST_VERSION,  # An older agent shows a warning instead of a note.
-    (HierarchyReport, "unswept"): FIRST_VERSION,
-    (HierarchyReport, "awaits_standbys"): FIRST_VERSION,
-    # An older agent cannot load a configuration with `waits_for`, so it has no order to observe or ignore.
-    (HierarchyReport, "awaited"): FIRST_VERSION,
-    (HierarchyReport, "leaving"): FIRST_VERSION,
-    (BringInService, "ignore_order"): FIRST_VERSION,
-    # An older agent drops the definition, and the others restore it (`registers.inherit_definition`).
-    (Register, "definition"): FIRST_VERSION,
-    (HierarchyReport, "differs"): FIRST_VERSION,
-    (Register, "generations"): FIRST_VERSION,  # It is empty below `GENERATION_VERSION`.
-    # An older agent learns from `eligible` that a node does not use its replica.
-    (ReplicaReport, "behind"): FIRST_VERSION,
-    (ReplicaReport, "copied"): FIRST_VERSION,
-    (ReplicaReport, "outdated"): FIRST_VERSION,
-    # These six are only displayed.
-    (HierarchyReport, "draining"): FIRST_VERSION,
-    (HierarchyReport, "shared_tag"): FIRST_VERSION,
-    (HierarchyReport, "shared_on"): FIRST_VERSION,
-    (HierarchyReport, "planned"): FIRST_VERSION,
-    (HierarchyReport, "moves_to"): FIRST_VERSION,
-    (HierarchyReport, "failed_until_s"): FIRST_VERSION,
-    # An older agent treats a degraded hierarchy like any other failed one, and is never its way back.
-    (HierarchyReport, "degraded_on"): FIRST_VERSION,
-    (HierarchyReport, "responded"): FIRST_VERSION,
-    (BringInService, "use_local_config"): FIRST_VERSION,  # It applies only to the node that receives it.
-    (TrustReplica, "lose_writes_of"): FIRST_VERSION,
-    (Forward, "user"): FIRST_VERSION,
-    # Maintenance starts only if all nodes support it, but any node that supports it may end it.
-    (Report, "maintenance"): FIRST_VERSION,
-    (Report, "maintenance_left"): FIRST_VERSION,
-    (Report, "voter_list"): FIRST_VERSION,  # The list changes at run time only if all nodes support it.
-    (Report, "lacks_arbiter"): FIRST_VERSION,
-    (Report, "dismissed"): FIRST_VERSION,
-    (Report, "client_paths"): FIRST_VERSION,
-    (ClientPathReport, "returns_to"): FIRST_VERSION,
-    (ClientPathReport, "is_local"): FIRST_VERSION,  # It is only displayed, and the result stays "unverified".
-    (Report, "stopping"): FIRST_VERSION,
-    (Report, "departing"): FIRST_VERSION,
-    (Report, "store_failed"): FIRST_VERSION,
+    (ResourceReport, "output"): OLDEST_SUPPORTED_VERSION,  # It is only displayed.
 }
-# Message and command types added after the first release, with the version that introduced them.
-NEW_MESSAGE_TYPES: dict[type, int] = {
-    RpcRequest: 2,
-    RpcResponse: 2,
-    Maintain: MAINTENANCE_VERSION,
-    Restart: RESTART_VERSION,
-}
+# The message and command types that the previous release lacks, with the version that introduced them.
+NEW_MESSAGE_TYPES: dict[type, int] = {}
 
 # The replacement for an unknown enum value in a received report, by field name. Senders avoid such values,
 # but a downgraded agent may receive some until its first heartbeat has reached them. No replacement can cause

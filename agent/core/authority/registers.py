@@ -46,7 +46,7 @@ def inherit_definition(received: Register, local: Register) -> Register:
 
 
 def is_copy(reported: Register, register: Register) -> bool:
-    """Return whether a peer's register equals `register`, apart from fields that an unsupported peer drops."""
+    """Return whether a peer's register equals `register`, except for what an unsupported peer drops."""
     if bool(reported.generations) != bool(register.generations):
         reported = replace(reported, generations=register.generations)
     return inherit_definition(reported, register) == register
