@@ -36,7 +36,7 @@ def handle_heartbeat(context: NodeContext, event: HeartbeatHeard) -> list[Effect
     peer.vocabulary = event.vocabulary
     # This node's own version is older only in the replay of a journal that an earlier release has stored.
     peer.is_too_old = event.vocabulary < OLDEST_SUPPORTED_VERSION <= context.state.speaks
-    effects = [context.authority.persist()]
+    effects: list[Effect] = [context.authority.persist()]
     if peer.is_too_old and not was_too_old:
         text = _describe(event.peer)
         effects.append(notify(event.at, Kind.PEER_UNSUPPORTED, Severity.ALARM, text, peer=event.peer))

@@ -136,14 +136,10 @@ def test_last_paced_renewal_has_time_for_retry(monkeypatch: pytest.MonkeyPatch) 
     assert node.context.may_act_until(FIRST, request.asked_at) - retry_at >= 100
 
 
-@pytest.mark.parametrize(("version", "turn_ms"), [(3, 2_000), (4, 4_000)])
-def test_turns_are_longer_only_without_older_peer(
-    monkeypatch: pytest.MonkeyPatch, version: int, turn_ms: int
-) -> None:
+def test_turns_grow_with_the_number_of_hierarchies(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(election, "MAX_CAMPAIGNS", 1)
     node = started(2)[0].node(B)
-    node.state.peers[C].vocabulary = version
-    assert takeover._placement_view(node.context, FIRST, node.state.stepped_at).turn_delay_ms == turn_ms
+    assert takeover._placement_view(node.context, FIRST, node.state.stepped_at).turn_delay_ms == 4_000
 
 
 def test_vote_requests_to_slow_voter_back_off() -> None:

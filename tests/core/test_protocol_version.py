@@ -11,10 +11,10 @@ from agent.core.ids import NodeId, RequestId
 from agent.core.messages import BringInService, Forward, HierarchyReport, Register, Report, TakeOutOfService
 from agent.core.protocol_version import (
     CURRENT_VERSION,
-    FIRST_VERSION,
     NEW_ENUM_MEMBERS,
     NEW_FIELDS,
     NEW_MESSAGE_TYPES,
+    OLDEST_SUPPORTED_VERSION,
     NewEnumMember,
     downgrade,
     downgrade_message,
@@ -33,7 +33,7 @@ class FutureOptions:
 
 @pytest.fixture(autouse=True)
 def later_words(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Pretend that `Phase.RUNNING` and `Reason.VOTES` were added after the first release."""
+    """Pretend that `Phase.RUNNING` and `Reason.VOTES` were added after the previous release."""
     monkeypatch.setitem(
         NEW_ENUM_MEMBERS, Phase.RUNNING, NewEnumMember(since=CURRENT_VERSION, fallback=Phase.STARTING)
     )
@@ -41,10 +41,10 @@ def later_words(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def running_with_older(older: tuple[NodeId, ...], nodes: tuple[NodeId, ...] = (A, B)) -> World:
-    """Return a cluster in service on db-01, in which the `older` nodes run the first release."""
+    """Return a cluster in service on db-01, in which the `older` nodes run the previous release."""
     world = World(cluster(nodes=nodes))
     for name in older:
-        world.machines[name].protocol_version = FIRST_VERSION
+        world.machines[name].protocol_version = OLDEST_SUPPORTED_VERSION
     world.start()
     world.run(5_000)
     assert world.in_service(GROUPWARE) == [A]
@@ -74,14 +74,14 @@ def test_new_enum_value_is_sent_only_while_all_nodes_support_it() -> None:
     assert published_phase(world, A) is Phase.STARTING
     install(world, C, CURRENT_VERSION)
     assert published_phase(world, A) is Phase.RUNNING
-    install(world, B, FIRST_VERSION)
+    install(world, B, OLDEST_SUPPORTED_VERSION)
     assert published_phase(world, A) is Phase.STARTING
     assert world.in_service(GROUPWARE) == [A]
 
 
 def test_last_version_of_offline_peer_applies_and_survives_restart() -> None:
-    for speaks, phase in ((FIRST_VERSION, Phase.STARTING), (CURRENT_VERSION, Phase.RUNNING)):
-        world = running_with_older(older=(B,) if speaks == FIRST_VERSION else ())
+    for speaks, phase in ((OLDEST_SUPPORTED_VERSION, Phase.STARTING), (CURRENT_VERSION, Phase.RUNNING)):
+        world = running_with_older(older=(B,) if speaks == OLDEST_SUPPORTED_VERSION else ())
         world.power_off(B)
         world.run(5_000)
         assert published_phase(world, A) is phase
@@ -89,7 +89,7 @@ def test_last_version_of_offline_peer_applies_and_survives_restart() -> None:
         assert published_phase(world, A) is phase
 
 
-def test_peer_never_seen_is_assumed_to_run_first_release() -> None:
+def test_peer_never_seen_is_assumed_to_run_previous_release() -> None:
     world = World(cluster())
     world.start(A)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=60_000)
@@ -121,18 +121,18 @@ def test_downgrade_resets_new_fields_but_keeps_register_intact(monkeypatch: pyte
         register=register, phase=Phase.RUNNING, probed=True, eligible=False, why_not="no disk"
     )
     older = HierarchyReport(register=register, phase=Phase.STARTING, probed=True, eligible=False)
-    assert downgrade(FIRST_VERSION, Report(revision=7, hierarchies=(newer,))) == Report(
+    assert downgrade(OLDEST_SUPPORTED_VERSION, Report(revision=7, hierarchies=(newer,))) == Report(
         revision=7, hierarchies=(older,)
     )
-    assert downgrade(FIRST_VERSION, older) is older
+    assert downgrade(OLDEST_SUPPORTED_VERSION, older) is older
     assert downgrade(CURRENT_VERSION, newer) is newer
 
 
 def test_command_using_new_field_is_not_sent_to_older_peer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(NEW_FIELDS, (BringInService, "node"), CURRENT_VERSION)
     anywhere, there = (Forward(request=RequestId("r1"), command=bring_in_service(node)) for node in (None, B))
-    assert downgrade_message(FIRST_VERSION, anywhere) is anywhere
-    assert downgrade_message(FIRST_VERSION, there) is None
+    assert downgrade_message(OLDEST_SUPPORTED_VERSION, anywhere) is anywhere
+    assert downgrade_message(OLDEST_SUPPORTED_VERSION, there) is None
     assert downgrade_message(CURRENT_VERSION, there) is there
 
 
@@ -140,7 +140,7 @@ def test_downgrade_keeps_object_whose_new_field_equals_default(monkeypatch: pyte
     monkeypatch.setitem(NEW_FIELDS, (FutureOptions, "most_ms"), CURRENT_VERSION)
     # Equal to the default but a different object, like a value from the API.
     patience = FutureOptions(max_ms=int("5000"))
-    assert downgrade(FIRST_VERSION, patience) is patience
+    assert downgrade(OLDEST_SUPPORTED_VERSION, patience) is patience
 
 
 def test_unknown_enum_values_are_replaced_with_safe_fallbacks() -> None:

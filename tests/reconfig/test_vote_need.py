@@ -1,12 +1,12 @@
 """Tests when an owner depends on a voter's vote, so that the two must restart together.
 
-tests/cluster/reconfig/test_joint_restart.py tests the joint restart itself.
+tests/cluster/reconfig/test_needed_voter.py tests the restart of a needed voter.
 """
 
 import pytest
 
 from agent.core.enums import Quorum
-from agent.reconfig.joint_restart import VoteNeed, vote_need
+from agent.reconfig.vote_need import VoteNeed, vote_need
 from tests.core.reference import A, B, C, running
 
 

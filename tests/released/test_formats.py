@@ -22,7 +22,7 @@ from agent.comm.codec import (
 )
 from agent.core.ids import NodeId
 from agent.core.messages import RpcRequest, RpcResponse
-from agent.reconfig import joint_restart
+from agent.reconfig import vote_need
 from agent.services import what_if
 from agent.services.pools import messages
 from agent.storage.notice_log import decode_notice, encode_notice
@@ -137,8 +137,8 @@ def test_drill_reports_are_packed_as_in_the_release() -> None:
     assert losses(reports, list[DrillReport]) == []
 
 
-def test_joint_restart_responses_keep_their_bytes() -> None:
-    current = [joint_restart.NEED.response.encode(need).decode() for need in joint_restart.VoteNeed]
+def test_vote_need_responses_keep_their_bytes() -> None:
+    current = [vote_need.NEED.response.encode(need).decode() for need in vote_need.VoteNeed]
     assert current == recorded(PREVIOUS_RELEASE, "rpc.json")["need-vote responses"]
 
 

@@ -18,22 +18,22 @@ from agent.core.enums import REASONS, Reason
 from agent.core.messages import Command, HierarchyReport, Message, ReplicaReport, ResourceReport
 from agent.core.protocol_version import (
     CURRENT_VERSION,
-    FIRST_VERSION,
     NEW_ENUM_MEMBERS,
     NEW_FIELDS,
     NEW_MESSAGE_TYPES,
+    OLDEST_SUPPORTED_VERSION,
     UNKNOWN_VALUE_FALLBACKS,
 )
-from tests.released.checkout import RELEASED
+from tests.released.checkout import PREVIOUS_RELEASE
 from tests.released.recorders.vocabulary import spoken, times
 
 HERE = Path(__file__).parent
 
 
-@pytest.fixture(params=RELEASED)
-def recorded(request: pytest.FixtureRequest) -> dict[str, Any]:
-    """Load the vocabulary.json of each release in turn."""
-    content: dict[str, Any] = json.loads((HERE / request.param / "vocabulary.json").read_text())
+@pytest.fixture
+def recorded() -> dict[str, Any]:
+    """Load the vocabulary.json of the previous release."""
+    content: dict[str, Any] = json.loads((HERE / PREVIOUS_RELEASE / "vocabulary.json").read_text())
     return content
 
 
@@ -42,6 +42,10 @@ def assert_registered(what: object, since: int | None, recorded: dict[str, Any])
     assert recorded["vocabulary"] < since <= CURRENT_VERSION, (
         f"{what}: a release has vocabulary {since} and not this"
     )
+
+
+def test_oldest_supported_version_is_that_of_previous_release(recorded: dict[str, Any]) -> None:
+    assert recorded["vocabulary"] == OLDEST_SUPPORTED_VERSION
 
 
 def test_new_enum_values_are_registered(recorded: dict[str, Any]) -> None:
@@ -84,14 +88,14 @@ def test_released_enum_values_and_fields_are_unchanged(recorded: dict[str, Any])
     assert list(heartbeat[: len(recorded["heartbeat"])]) == recorded["heartbeat"]
 
 
-def test_timing_constants_equal_those_of_first_release(recorded: dict[str, Any]) -> None:
-    """The first release does not send its lease timings, so its owners and voters rely on these constants."""
-    assert recorded["vocabulary"] > FIRST_VERSION or recorded["times"] == times()
+def test_timing_constants_are_unchanged(recorded: dict[str, Any]) -> None:
+    """An unsupported peer may announce no lease timings, so its lease relies on these constants."""
+    assert recorded["times"] == times()
 
 
 def test_new_enum_values_fall_back_to_older_values() -> None:
     for word, entry in NEW_ENUM_MEMBERS.items():
-        assert FIRST_VERSION < entry.since <= CURRENT_VERSION, word
+        assert OLDEST_SUPPORTED_VERSION < entry.since <= CURRENT_VERSION, word
         if entry.fallback is not None:
             assert type(entry.fallback) is type(word), word
             assert (

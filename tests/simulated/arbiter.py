@@ -12,10 +12,8 @@ from agent.core.effects import AskArbiter
 from agent.core.enums import ArbiterOutcome
 from agent.core.events import ArbiterAnswered
 from agent.core.ids import HierarchyId, NodeId
-from agent.core.messages import ArbiterRecord, Register
-from agent.core.model import FIRST_VOTERS, Cluster
-from agent.core.protocol_version import EXTENDED_LEASE_VERSION
-from agent.core.state import NodeState
+from agent.core.messages import Register
+from agent.core.model import Cluster
 from tests.simulated.machine import Agent, Machine
 
 if TYPE_CHECKING:
@@ -93,7 +91,7 @@ class Arbiter:
                 reply(ArbiterOutcome.REFUSED, (None, None), "access denied")
                 return
             request = replace(call, expected=expected[len(found)])
-            outcome, held = self._serve_at_one(fingerprints[len(found)], request, agent.node.state, before)
+            outcome, held = self._serve_at_one(fingerprints[len(found)], request, before)
             found.append(held)
             if answered:
                 world.counts["arbiter writes after their time limit"] += call.write is not None
@@ -112,14 +110,14 @@ class Arbiter:
         )
 
     def _serve_at_one(
-        self, fingerprint: str, call: AskArbiter, node: NodeState, earlier_outcome: ArbiterOutcome
+        self, fingerprint: str, call: AskArbiter, earlier_outcome: ArbiterOutcome
     ) -> tuple[ArbiterOutcome, VersionedRecord]:
         """Serve the request at one arbiter. `earlier_outcome` is the result at the arbiters that came before
         it.
         """
         if earlier_outcome is not ArbiterOutcome.OK:
             call = replace(call, write=None)
-        outcome, held = self._decode_for(node, *self._serve(fingerprint, call))
+        outcome, held = self._serve(fingerprint, call)
         return earlier_outcome if earlier_outcome is not ArbiterOutcome.OK else outcome, held
 
     def _timeout_ms(self, client: NodeId, call: AskArbiter) -> int:
@@ -129,27 +127,6 @@ class Arbiter:
         if call.write and call.write.long and held and held.long and held.candidate == client:
             return max(limit_ms, EXTENDED_TIMEOUT_MS)
         return limit_ms
-
-    def _decode_for(
-        self, node: NodeState, outcome: ArbiterOutcome, held: VersionedRecord
-    ) -> tuple[ArbiterOutcome, VersionedRecord]:
-        """Return the response as the node's release would decode it.
-
-        The first release ignores unknown fields and rejects a record in a newer document format.
-        """
-        record, version = held
-        if node.speaks >= EXTENDED_LEASE_VERSION or record is None or version is None:
-            return outcome, held
-        if self.has_other_format(record):
-            return ArbiterOutcome.REFUSED, (None, None)
-        return outcome, (replace(record, runs_ms=0, long=False, voter_list=FIRST_VOTERS), version)
-
-    @staticmethod
-    def has_other_format(record: ArbiterRecord) -> bool:
-        """Return whether `agent.arbiters.documents` writes this record in a format that the first release
-        rejects.
-        """
-        return record.long or record.voter_list.number > 0
 
     def _serve(self, fingerprint: str, call: AskArbiter) -> tuple[ArbiterOutcome, VersionedRecord]:
         store = self.stores[fingerprint]

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING
 
 from agent.core.events import SelfFenceTimersReady
 from agent.core.ids import FOREVER, Instant
-from agent.core.protocol_version import FIRST_VERSION
 from tests.simulated.machine import Agent, Machine
 
 if TYPE_CHECKING:
@@ -32,16 +31,9 @@ class SelfFenceTimers:
         longest_ms = grant_ms * 19 // 20 + world.cluster.takeover_margin_ms
         self._watchdog_timeouts_ms = (longest_ms, longest_ms // 2)
 
-    def ready_event(self, machine: Machine, protocol_version: int) -> SelfFenceTimersReady:
-        """Return the event that reports the state of the self-fence timer to a starting agent.
-
-        An agent of the first release does not read the list of unattended hierarchies that its predecessor
-        saved.
-        """
-        at, unattended = (
-            machine.clock(self._world.now),
-            machine.left_running if protocol_version > FIRST_VERSION else (),
-        )
+    def ready_event(self, machine: Machine) -> SelfFenceTimersReady:
+        """Return the event that reports the state of the self-fence timer to a starting agent."""
+        at, unattended = machine.clock(self._world.now), machine.left_running
         if self._world.setting.guarded:
             return SelfFenceTimersReady(at, machine.self_fence_at is not None, unattended)
         return SelfFenceTimersReady(at, True, unattended, self._watchdog_timeouts_ms[-1])

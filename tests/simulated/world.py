@@ -48,7 +48,6 @@ from agent.core.messages import Command, Register
 from agent.core.model import Cluster
 from agent.core.node import Node
 from agent.core.policy.shutdown import unattended_registers
-from agent.core.protocol_version import FIRST_VERSION
 from agent.i18n import texts
 from tests.simulated.arbiter import Arbiter
 from tests.simulated.disks import Disks
@@ -162,7 +161,7 @@ class World(Machines):
         self._incarnations += 1
         sessions = {peer: PeerSession() for peer in machine.cluster.nodes if peer != me}
         agent = machine.agent = Agent(build_node, build_node(), self._incarnations, sessions)
-        self.step(machine, agent, self.self_fence_timers.ready_event(machine, protocol_version))
+        self.step(machine, agent, self.self_fence_timers.ready_event(machine))
         self.step(machine, agent, ClockRead(at, self.now + 1))
         self.network.start_heartbeats(machine, agent)
         if agent.node.context.pending_boot_probes():
@@ -362,8 +361,7 @@ class World(Machines):
         if machine.suspend_unnoticed and machine.suspended_agent is agent:
             machine.suspend_unnoticed, machine.woke_at = False, self.now
         effects = agent.node.step(event)
-        if agent.node.state.speaks > FIRST_VERSION:
-            machine.left_running = unattended_registers(agent.node.context)
+        machine.left_running = unattended_registers(agent.node.context)
         for checker in self.checkers:
             checker.on_step(machine, agent, event, effects)
         for effect in effects:

@@ -17,7 +17,6 @@ from agent.core.events import Event
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import BringInService, Maintain, Maintenance, TakeOutOfService, VoteRequest
 from agent.core.model import Cluster, CommPath, Heartbeat, Hierarchy, Resource
-from agent.core.protocol_version import FIRST_VERSION
 from tests.simulated.machine import Agent, Machine
 from tests.simulated.script import ScriptedResult
 from tests.simulated.setting import Setting
@@ -306,37 +305,6 @@ def clocks_drift_during_extended_lease() -> Scenario:
     return scene
 
 
-def downgraded_candidate_returns() -> Scenario:
-    """Downgrade the candidate to the first release, unknown to the owner, while the owner has an extended
-    lease.
-    """
-    scene = owner_with_extended_lease()
-    scene.power_off(CANDIDATE)
-    scene.machines[CANDIDATE].protocol_version = FIRST_VERSION
-    scene.boot(CANDIDATE)
-    scene.run(GRANT_MS)
-    scene.arbiter.unreachable.add(OWNER)
-    scene.run(10 * GRANT_MS)
-    return scene
-
-
-def only_older_peer_survives() -> Scenario:
-    """Let an owner run alone and then fail permanently, so that a peer of the first release must take
-    over.
-    """
-    scene = Scenario(cluster=WITH_EXTENDED_LEASE)
-    scene.crash(CANDIDATE)
-    scene.machines[CANDIDATE].protocol_version = FIRST_VERSION
-    scene.start(CANDIDATE)
-    scene.run(GRANT_MS)
-    scene.power_off(CANDIDATE)
-    scene.run(4 * GRANT_MS)
-    scene.power_off(OWNER)
-    scene.boot(CANDIDATE)
-    scene.wait_for_owner(CANDIDATE, 10 * GRANT_MS)
-    return scene
-
-
 def partitioned_owner_restarts(after_ms: int = 0) -> Scenario:
     """Restart a partitioned owner. Its new agent gets no grants, but must stop the resources before the
     takeover.
@@ -443,8 +411,6 @@ SCHEDULES: dict[str, Schedule] = {  # By the name of the mutant that each scenar
     "extended_lease_not_shortened": peer_returns_briefly,
     "guardian_waits_for_extended_lease": lone_owner_restarts_and_hangs,
     "extended_lease_ignores_drift": clocks_drift_during_extended_lease,
-    "extended_lease_uses_old_format": downgraded_candidate_returns,
-    "extended_lease_ignores_peer_version": only_older_peer_survives,
 }
 
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from agent.core import context as parts
 from agent.core import initial_state, node
-from agent.core.authority import arbiter_vote, election, extended_lease, owner, quorum, vote_requests, voter
+from agent.core.authority import arbiter_vote, election, owner, quorum, vote_requests, voter
 from agent.core.authority import candidate as campaign
 from agent.core.authority.contract import AuthorityStatus
 from agent.core.authority.election import ARBITER, Election, ElectionContext
@@ -26,7 +26,6 @@ from agent.core.messages import ArbiterRecord, Register, VoteRecord, VoteReply
 from agent.core.model import Cluster
 from agent.core.phrases import Phrase
 from agent.core.policy import eligibility, placement, takeover
-from agent.core.protocol_version import FIRST_VERSION
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import NodeState
 from tests.simulated.arbiter import Arbiter
@@ -218,22 +217,6 @@ def extended_lease_ignores_drift() -> list[Patch]:
     expire.
     """
     return [(arbiter_vote, "promise_duration_ms", lambda owners_ms: owners_ms)]
-
-
-@mutant
-def extended_lease_uses_old_format() -> list[Patch]:
-    """Store an extended lease in the old format, so that the first release reads it but ignores its
-    duration.
-    """
-    return [(Arbiter, "has_other_format", staticmethod(lambda record: False))]
-
-
-@mutant
-def extended_lease_ignores_peer_version() -> list[Patch]:
-    """Request an extended lease even if a peer's release cannot read it, so that the peer can never take
-    over.
-    """
-    return [(extended_lease, "EXTENDED_LEASE_VERSION", FIRST_VERSION)]
 
 
 @mutant

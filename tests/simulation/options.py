@@ -13,7 +13,7 @@ from agent.core.enums import Fencing, OnAuthorityLost, Quorum, Switchback
 from agent.core.ids import HierarchyId, NodeId, PathId, Tag
 from agent.core.model import Cluster, CommPath, Confirmation, Heartbeat, Hierarchy, Limits, Resource
 from agent.core.policy import failover, preconditions, reachability, shared_faults, shutdown, stop_failure
-from agent.core.protocol_version import CURRENT_VERSION, FIRST_VERSION
+from agent.core.protocol_version import CURRENT_VERSION, OLDEST_SUPPORTED_VERSION
 from agent.core.resources import action_results
 from tests.simulated.setting import Setting
 from tests.simulation import user_scripts
@@ -106,8 +106,8 @@ def generate(
             latency_ms=max(1, int(grant_ms * random.choice((0, 0.001, 0.02)))),
         ),
         mirrored=random.random() < 0.6,
-        # Mixed versions, as during an upgrade.
-        protocol_versions=(FIRST_VERSION, CURRENT_VERSION, CURRENT_VERSION)
+        # Mixed versions, as during an upgrade. In every other such run, the older one is unsupported.
+        protocol_versions=(OLDEST_SUPPORTED_VERSION - (seed % 8 == 0), CURRENT_VERSION, CURRENT_VERSION)
         if seed % 4 == 0
         else (CURRENT_VERSION,),
         faults=random.randint(1, max_faults),

@@ -20,7 +20,6 @@ from agent.core.messages import Maintain, Maintenance, Recover, VoteRecord
 from agent.core.model import Hierarchy
 from agent.core.node import Node
 from agent.core.policy.maintenance_renewal import is_overdue
-from agent.core.protocol_version import FIRST_VERSION
 from tests.simulated.order import OrderChecker
 from tests.simulated.ownership import OwnershipChecker
 from tests.simulated.rule import Checker
@@ -237,13 +236,10 @@ def _check_tolerates_host_loss(world: World, options: Options) -> None:
     `loses_zones`, the host's whole zone loses power if a majority remains, and the arbiter is disturbed no
     more than an owner must tolerate.
 
-    The check is skipped without three voters and majority quorum. It is also skipped if an agent of the first
-    release is running, because that agent may be unable to read the arbiter's record, which it reports.
+    The check is skipped without three voters and majority quorum.
     """
     cluster = world.cluster
     if cluster.voters < 3 or cluster.quorum is not Quorum.MAJORITY:
-        return
-    if any(world.node(node).state.speaks == FIRST_VERSION for node in cluster.nodes):
         return
     if not world.run_until(lambda: not _arbiter_is_held(world), RECOVERY_TIMEOUT * world.grant_ms):
         raise ViolationError(f"(5) the arbiter's vote is never released: {world.arbiter.stores}")

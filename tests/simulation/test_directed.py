@@ -80,7 +80,6 @@ EXPECTED_VIOLATIONS = {
     "pin_without_consent": rf"\(2b\) .* while it may run on .*{OWNER}",
     "consent_outlives_pin": rf"\(2b\) .* while it may run on .*{OWNER}",
     "pinned_hierarchy_recovers": rf"on {OWNER}: \(2\) ",
-    "extended_lease_ignores_peer_version": f"{CANDIDATE} doesn't own it",
     "send_only_node_binds_voters": f"{CANDIDATE} doesn't own it",
     "suspended_grant_is_still_sent": "counts a grant that no promise",
     "owner_votes_for_rival": rf"on {OWNER}: \(5\) claimed .* there is .*candidate='{CANDIDATE}'",

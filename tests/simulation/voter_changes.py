@@ -137,7 +137,7 @@ class VoterChanges:
             world.at(world.now + self._random_ms(RETRY_INTERVAL), self._try_restart, step, name, machine)
 
     def _stop_owners(self, step: MembershipChange, voter: Machine) -> None:
-        """Restart the owners' agents together with a voter's agent, as `agent.reconfig.joint_restart` does.
+        """Restart the owners' agents together with a voter's agent, as an operator may do.
 
         The simulated agents exit in any order, which can cost an owner its majority, so this also acts as a
         fault.

@@ -186,10 +186,10 @@ def test_pending_record_neither_delays_nor_fakes_commit_of_in_sync_set():
     assert not in_sync_set.is_committed(context, GROUPWARE, (A,), at)
 
 
-def test_downgrade_of_peer_deletes_record_and_prevents_new_ones():
+def test_unsupported_peer_deletes_record_and_prevents_new_ones():
     world = recorded_mirror()
     context = copy.deepcopy(world.node(A).context)
-    context.state.peers[B].vocabulary = 5
+    context.state.peers[B].is_too_old = True
     assert not generations.may_record(context, GROUPWARE, world.machines[A].clock(world.now))
     assert generations.discard_void_records(context, GROUPWARE, Trust.IN_SYNC)
     assert context.authority.register(GROUPWARE).generations == ()

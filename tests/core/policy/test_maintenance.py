@@ -14,7 +14,6 @@ from agent.core.ids import FOREVER, HierarchyId, Instant
 from agent.core.messages import BringInService, Maintain, Maintenance
 from agent.core.phrases import message
 from agent.core.policy.explanation import explain
-from agent.core.protocol_version import FIRST_VERSION
 from tests.core.queries import notices_of_kind, resource_state, start_times
 from tests.core.reference import (
     CYDE,
@@ -250,26 +249,6 @@ def test_start_and_end_of_maintenance_are_each_reported_once() -> None:
     world.run(10_000)
     told = [each.text for _, _, each in world.notices if each.kind is Kind.MAINTENANCE]
     assert told == ["groupware is in maintenance for 5 s", "Maintenance of groupware has ended."]
-
-
-def test_maintenance_is_rejected_while_peer_runs_first_release() -> None:
-    world = World(cluster())
-    world.machines[B].protocol_version = FIRST_VERSION
-    world.start()
-    world.run(5_000)
-    assert not maintain(world)
-
-
-def test_maintenance_can_end_after_peer_is_downgraded() -> None:
-    world = running(nodes=(A, B, C))
-    maintain(world)
-    world.crash(B)
-    world.machines[B].protocol_version = FIRST_VERSION
-    world.start(B)
-    world.run(5_000)
-    world.break_resource(A, CYDE)
-    assert maintain(world, C, lasts_ms=0)
-    assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=5_000)
 
 
 def test_rebooted_owner_in_maintenance_restarts_if_no_peer_is_eligible() -> None:

@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-from copy import deepcopy
-
 import pytest
 
 from agent.core import ineligibility
 from agent.core.enums import Quorum, ReadinessState
 from agent.core.ids import NodeId
 from agent.core.messages import Register
-from agent.core.node import Node
 from agent.core.policy.move_rules import Cause
 from agent.core.policy.placement import Candidate, rank_candidates
-from agent.core.policy.readiness import takeover_cause
-from agent.core.protocol_version import READINESS_VERSION
 from agent.i18n import texts
 from tests.core.reference import GROUPWARE, A, B, C, cluster, groupware
 from tests.simulated.world import World
@@ -58,13 +53,6 @@ def test_readiness_orders_takeover_without_delaying_it(
     successor, outage_ms = lose_owner(world)
     assert successor == expected
     assert outage_ms <= usual_ms + 50
-
-
-def test_takeover_ignores_readiness_while_a_node_runs_an_earlier_release() -> None:
-    context = Node(deepcopy(three_nodes().node(B).state)).context
-    assert takeover_cause(context, GROUPWARE) is Cause.TAKEOVER
-    context.state.peers[C].vocabulary = READINESS_VERSION - 1
-    assert takeover_cause(context, GROUPWARE) is Cause.PLACEMENT
 
 
 def test_unready_standby_does_not_wait_for_ready_one_that_lacks_the_arbiter() -> None:

@@ -17,7 +17,7 @@ import agent
 from agent.comm.codec import ChallengeEcho, HeartbeatFrame, KnownReport, encode_heartbeat, encode_message
 from agent.comm.rpc import EMPTY, Method
 from agent.core.messages import Command, Forward, Message, Report, RpcRequest, RpcResponse
-from agent.reconfig.joint_restart import VoteNeed
+from agent.reconfig.vote_need import VoteNeed
 from agent.runtime import notice_replication
 from agent.services import drill_store
 from agent.services.connections.flows import FLOWS, Flow, FlowUpdate

@@ -1,6 +1,4 @@
-"""Tests a joint restart: one of three nodes is dead, so every vote is needed, and a restart outlasts a
-lease.
-"""
+"""Tests a rolling restart that outlasts a lease while one of three nodes is dead, so every vote is needed."""
 
 from __future__ import annotations
 
