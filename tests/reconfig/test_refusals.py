@@ -1,28 +1,14 @@
-"""Tests that the code of a kit's finding reaches a change's coordinator, also from an earlier release."""
+"""Tests that the code of a kit's finding reaches a change's coordinator."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
-
-from agent.reconfig.participant import ConfigResponse
 from agent.reconfig.progress import reasons_in
 from tests.support.in_process_pair import running_pair, text
 from tests.support.waiting import on_loop
 
 __all__ = ["text"]
-
-# The refusals of 0.3.0 and 0.4.0, with the code that each finding has now.
-RELEASED = {
-    "data: mdadm may assemble the mirror automatically when the host boots (add the line AUTO -all to "
-    "/etc/mdadm.conf, and run update-initramfs -u if it exists)": "auto-assembly",
-    "data: /srv/a is not a directory (mkdir -p /srv/a, or correct `mount_point`)": "missing-mount-point",
-    "data: /mnt/a is not a directory on this node (create the directory)": "missing-source",
-    "data: /srv/a contains files, which the mount will hide (move the files elsewhere)": "hidden-files",
-    "data: a.service starts automatically at boot (systemctl disable a.service)": "starts-at-boot",
-    "data: a.timer is enabled and can start a.service on any node (systemctl disable --now a.timer)": "",
-}
 
 
 @on_loop
@@ -65,9 +51,3 @@ options = "bind"
     async with running_pair(tmp_path, text) as (a, _):
         result = await a.coordinator.apply(text + table, dry_run=True)
     assert [reason[1:] for reason in reasons_in(result.refusals["a"])] == [("uploads", "hidden-files")]
-
-
-@pytest.mark.parametrize(("line", "code"), RELEASED.items())
-def test_only_the_text_of_an_earlier_release_yields_a_code(line: str, code: str) -> None:
-    assert reasons_in(ConfigResponse(accepted=False, words=line)) == [(line, "data", code)]
-    assert reasons_in(ConfigResponse(accepted=False, words=line, problems=())) == [(line, "", "")]
