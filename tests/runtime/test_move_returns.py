@@ -119,10 +119,11 @@ def test_agent_returns_once_without_command_although_no_node_answers(probes, com
     simulate(scenario, seed=1)
 
 
-@pytest.mark.parametrize("obstacle", ["never reached", "not ready", "outreached", "unknown"])
-def test_hierarchy_stays_and_command_fails(probes, monkeypatch, obstacle):
+@pytest.mark.parametrize("obstacle", ["clients answered", "not ready", "outreached", "unknown"])
+def test_hierarchy_stays_and_command_fails(probes, watch, monkeypatch, obstacle):
     async def scenario(cluster):
-        await start(cluster, has_reached_b=obstacle != "never reached")
+        await start(cluster, has_reached_b=obstacle != "clients answered")
+        watch.return_value.has_answered.return_value = obstacle == "clients answered"
         probes["a"] = Check.unknown("no memory") if obstacle == "unknown" else Check.failed("timed out")
         command = await launch(cluster, "switchover")
         if obstacle == "not ready":
@@ -143,13 +144,14 @@ def test_hierarchy_stays_and_command_fails(probes, monkeypatch, obstacle):
 )
 def test_differing_settings_prevent_no_return_but_differing_code_does(probes, monkeypatch, path, expected):
     async def compare(_self, owner, *_):
-        return [("app-db", differences._mismatch(needs.Fingerprint("app-db", "file", path, "2"), "1", owner))]
+        fact = needs.Fingerprint("app-db", "file", path, "2")
+        return [("app-db", differences._mismatch(fact, "1", owner, "app"))]
 
     async def scenario(cluster):
         await start(cluster)
         monkeypatch.setattr(differences.DifferenceFinder, "compare", compare)
         probes["a"] = Check.failed("timed out")
-        await cluster["a"].kage("switchover", "--force")
+        await cluster["a"].kage("switchover", "--node", "b")
         await asyncio.sleep(5)
         assert starts(cluster) == expected
 
@@ -381,7 +383,7 @@ def test_emptying_command_waits_for_slow_address(probes, command):
 
 
 @EMPTYING
-def test_emptying_command_fails_without_return_and_handover_expires(probes, monkeypatch, command):
+def test_emptying_command_fails_without_return_and_handover_expires(probes, watch, monkeypatch, command):
     async def scenario(cluster):
         await start(cluster, has_reached_b=False)
         probes["a"] = Check.failed("timed out")
@@ -391,6 +393,7 @@ def test_emptying_command_fails_without_return_and_handover_expires(probes, monk
         await asyncio.sleep(20)
         assert (starts(cluster), is_way_back(cluster)) == ("b", False)
 
+    watch.return_value.has_answered.return_value = True
     monkeypatch.setattr(handover, "FAILING_PATH_TIMEOUT_MS", 35_000)
     simulate(scenario, seed=1)
 

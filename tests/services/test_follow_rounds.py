@@ -44,6 +44,7 @@ class Nodes:
     def __init__(self, home, owner, standby):
         self.home = home
         self.shown = None
+        self.owner = owner
         self.standby = standby
         self.started_at = time.time()
         files = owner.readiness.application_files

@@ -118,12 +118,12 @@ def test_warning_ends_with_a_move_and_outlasts_a_failed_inspection(unit, pager):
         await asyncio.sleep(ROUNDS_S)
         unit.error = OSError("systemd does not respond")
         await asyncio.sleep(2 * missed_addresses.RECHECK_S)
-        assert await read_status(cluster, "a") == ("healthy", True)
+        assert await read_status(cluster, "a") == ("down", True)
         await kage(cluster, "switchover app")
         await asyncio.sleep(5)
         assert await read_status(cluster, "a") == ("healthy", False)
 
-    run(scenario, configuration("0.6"))
+    run(scenario, configuration())
 
 
 @pytest.mark.parametrize("addresses", [["0.0.0.0"], []], ids=["wildcard", "no listener"])
