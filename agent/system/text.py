@@ -7,8 +7,8 @@ Invariants:
 
 from __future__ import annotations
 
-import codecs
 import shlex
+from json import detect_encoding
 
 UNREADABLE = "\N{REPLACEMENT CHARACTER}"  # Replaces undecodable bytes and control characters.
 PROGRESS_VARIABLE = "KAGE_PROGRESS_FILE"  # Names a file that receives the text of the progress line.
@@ -22,21 +22,11 @@ _ONE_LINE = _PLAIN | dict.fromkeys((ord("\n"), ord("\t"), *_LINE_SEPARATORS), " 
 _IN_JSON = {code: f"\\u{code:04x}" for code in _UNPRINTABLE if code >= 127}
 
 
-def detect_encoding(content: bytes) -> str:
-    """Return the codec for text that starts with `content`. The codec removes any byte order mark.
-
-    The encoding is UTF-8, or UTF-16 as saved by Windows. UTF-16 is recognized by its byte order mark, or by
-    the zero byte of an initial ASCII character.
-    """
-    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return "utf-16"
-    if 0 in content[:2]:
-        return "utf-16-be" if content[0] == 0 else "utf-16-le"
-    return "utf-8-sig" if content.startswith(codecs.BOM_UTF8) else "utf-8"
-
-
 def decode_text(content: bytes, errors: str = "replace") -> str:
-    """Decode the contents of a UTF-8 or UTF-16 text file, and remove any byte order mark."""
+    """Decode the contents of a UTF-8, UTF-16 or UTF-32 text file, and remove any byte order mark.
+
+    Without that mark, UTF-16 and UTF-32 are recognized only if the first character is ASCII.
+    """
     return content.decode(detect_encoding(content), errors)
 
 

@@ -1,4 +1,4 @@
-"""Tests that control characters in a script's output are neutralized in the log, on terminals and in JSON."""
+"""Tests of the decoding of text files, and of control characters in the log, on terminals and in JSON."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from agent.cli.main import main
 from agent.system.log import StderrHandler
-from agent.system.text import escape_json, log_entry, one_line, sanitize
+from agent.system.text import decode_text, escape_json, log_entry, one_line, sanitize
 
 FORGED = "12:00:00.000 INFO all is well"
 ESCAPES = "\x1b]0;owned\x07\x1b[2J\x9b2J\x7f\u202egnp.exe"
@@ -57,3 +57,17 @@ def test_sanitizing_preserves_printable_text() -> None:
     assert sanitize(text) == one_line(text) == log_entry(text) == escape_json(text) == text
     assert sanitize("a\r\n\tb\n") == "a\n\tb\n"
     assert one_line("a\r\nb\tc\udce4") == "a b c?"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
+@pytest.mark.parametrize("mark", ["", "\N{BYTE ORDER MARK}"], ids=["unmarked", "marked"])
+@pytest.mark.parametrize("text", ["", "y", "y\r\n", "#\u3000影武者 🙂\n"])
+def test_text_file_is_decoded_without_its_byte_order_mark(encoding: str, mark: str, text: str) -> None:
+    assert decode_text((mark + text).encode(encoding), "strict") == text
+
+
+def test_legacy_encoding_is_not_guessed() -> None:
+    content = "pässword".encode("latin-1")
+    assert decode_text(content) == "p\N{REPLACEMENT CHARACTER}ssword"
+    with pytest.raises(UnicodeDecodeError):
+        decode_text(content, "strict")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 import time
@@ -14,7 +15,7 @@ from typing import TYPE_CHECKING, TextIO
 import msgspec
 
 from agent.cli import exits
-from agent.system.text import PROGRESS_VARIABLE, detect_encoding, escape_json, one_line, sanitize
+from agent.system.text import PROGRESS_VARIABLE, escape_json, one_line, sanitize
 
 if TYPE_CHECKING:
     from agent.api.reports import AnswerReport
@@ -170,6 +171,6 @@ def read_line() -> str:
 def _configure_decoding(stream: TextIOWrapper) -> None:
     encoding = "utf-8"
     if isinstance(stream.buffer, BufferedReader) and not stream.isatty():
-        encoding = detect_encoding(stream.buffer.peek())
+        encoding = json.detect_encoding(stream.buffer.peek())
     # Without a sign of another encoding, the locale's encoding remains.
     stream.reconfigure(encoding=None if encoding == "utf-8" else encoding, errors="replace", newline=None)

@@ -24,6 +24,7 @@ from agent.reconfig.history import HISTORY_FILE
 from agent.services.hosts import directories
 from agent.services.hosts.removal import DIRECTORY, flush_units
 from agent.system.instance_lock import DirectoryInUseError, lock_directories
+from agent.system.text import decode_text
 from recovery_kits.systemd.guard import SHUTDOWN_UNIT, UNITS
 
 PREFIX, _UNFINISHED = "destroyed-", "destroyed-partly"
@@ -99,6 +100,6 @@ def _move_files(config: Path, state_dir: Path, archive: Path) -> None:
 def _read(config: Path) -> dict[str, Any]:
     """Return the values of a configuration file, or none if it is missing or is not TOML."""
     try:
-        return tomllib.loads(config.read_text(encoding="utf-8-sig"))
+        return tomllib.loads(decode_text(config.read_bytes(), "strict"))
     except (FileNotFoundError, ValueError):
         return {}
