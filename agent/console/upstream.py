@@ -18,6 +18,8 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import quote
 
+import h11
+
 SETTINGS = "/v1/console"
 MAX_CONCURRENT_REQUESTS = 3  # Applies separately to reads and to commands (POST).
 REQUEST_TIMEOUT_S = 15.0  # Longer than the agent's own timeout, so that its error message arrives first.
@@ -121,10 +123,13 @@ class Upstream:
 
 async def _read_status(reader: asyncio.StreamReader) -> int:
     """Read the status line and headers of an HTTP response, and return the status code."""
-    status_line = await reader.readline()
-    while (await reader.readline()).strip():
-        pass
-    fields = status_line.split()
-    if len(fields) < 2 or not fields[1].isdigit():
-        raise ConnectionError("the agent did not send a valid HTTP status line")
-    return int(fields[1])
+    parser = h11.Connection(h11.CLIENT)
+    try:
+        while not isinstance(event := parser.next_event(), h11.Response):
+            if event is h11.NEED_DATA:
+                if not (line := await reader.readline()):  # Reading by line leaves the body in `reader`.
+                    raise ConnectionError("the agent closed the connection without a complete response")
+                parser.receive_data(line)
+    except h11.RemoteProtocolError as error:
+        raise ConnectionError(f"the agent did not send a valid HTTP response: {error}") from error
+    return event.status_code

@@ -1,4 +1,7 @@
-"""A parser for the status and the start of the body of an HTTP/1 response, as a health check needs them."""
+"""A parser for the status and the start of the body of an HTTP/1 response, as a health check needs them.
+
+The parser accepts malformed headers and chunks, which h11 rejects, because a failed check restarts a service.
+"""
 
 from __future__ import annotations
 

@@ -206,7 +206,7 @@ def test_full_disk_on_stdout_is_reported(agent: FakeAgent, socket_path: Path) ->
 def test_simple_commands_do_not_import_heavy_modules() -> None:
     looking = (
         "import sys; from agent.cli.main import main; main(sys.argv[1:]);"
-        "heavy = ('rich', 'boto3', 'botocore', 'starlette', 'uvicorn', 'asyncio', 'agent.config');"
+        "heavy = ('rich', 'boto3', 'botocore', 'h11', 'starlette', 'uvicorn', 'asyncio', 'agent.config');"
         "heavy += ('agent.core.messages', 'agent.core.model', 'agent.core.effects', 'agent.core.events');"
         "print([name for name in heavy if name in sys.modules], file=sys.stderr)"
     )

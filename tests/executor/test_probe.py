@@ -171,6 +171,36 @@ def test_parser_returns_whole_response_or_waits_and_survives_corruption() -> Non
             assert parse_response(bytes(corrupted), closed=True) is not None
 
 
+STATUS_LINE = b"HTTP/1.1 200 OK\r\n"
+SIZED_BODY = b"Content-Length: 2\r\n\r\nok"
+CHUNKED = b"Transfer-Encoding: chunked\r\n"
+CHUNKS = b"\r\n1\r\no\r\n1\r\nk\r\n0\r\n\r\n"
+IRREGULAR_RESPONSES = {
+    "bare line feeds": b"HTTP/1.1 200 OK\nContent-Length: 2\n\nok",
+    "no reason phrase": b"HTTP/1.0 200\r\n" + SIZED_BODY,
+    "bytes after the body": STATUS_LINE + SIZED_BODY + b"\n",
+    "space before a colon": STATUS_LINE + b"A : b\r\n" + SIZED_BODY,
+    "line without a colon": STATUS_LINE + b"Warning from a script\r\n" + SIZED_BODY,
+    "space in a name": STATUS_LINE + b"Cache Control: b\r\n" + SIZED_BODY,
+    "control characters in a value": STATUS_LINE + b"A: b\0\r\r\n" + SIZED_BODY,
+    "indented first header": STATUS_LINE + b" A: b\r\n" + SIZED_BODY,
+    "two lengths": STATUS_LINE + b"Content-Length: 2\r\nContent-Length: 3\r\n\r\nok",
+    "identity encoding": STATUS_LINE + b"Transfer-Encoding: identity\r\n" + SIZED_BODY,
+    "repeated encoding": STATUS_LINE + CHUNKED + CHUNKED + CHUNKS,
+    "list of encodings": STATUS_LINE + b"Transfer-Encoding: identity, chunked\r\n" + CHUNKS,
+    "chunks with bare line feeds": STATUS_LINE + CHUNKED + CHUNKS.replace(b"\r", b""),
+    "no final blank line": STATUS_LINE + CHUNKED + CHUNKS.removesuffix(b"\r\n"),
+    "no line ending after a chunk": STATUS_LINE + CHUNKED + b"\r\n2\r\nok0\r\n\r\n",
+    "space before a chunk extension": STATUS_LINE + CHUNKED + b"\r\n2 ;a\r\nok\r\n0\r\n\r\n",
+    "invalid trailer": STATUS_LINE + CHUNKED + b"\r\n2\r\nok\r\n0\r\nbye\r\n\r\n",
+}
+
+
+@pytest.mark.parametrize("form", IRREGULAR_RESPONSES)
+def test_parser_accepts_irregular_response_while_the_connection_is_open(form: str) -> None:
+    assert parse_response(IRREGULAR_RESPONSES[form], closed=False) == Response(200, b"ok")
+
+
 def test_parser_rejects_endless_headers() -> None:
     with pytest.raises(BadResponseError, match="incomplete after"):
         parse_response(b"HTTP/1.1 200 OK\r\n" + b"A: b\r\n" * (MAX_RESPONSE_BYTES // 6), closed=False)

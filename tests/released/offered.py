@@ -27,7 +27,7 @@ from agent.cli.parser import build_parser
 from agent.config.toml.reader import parameters_of
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Action, Outcome, PathState, PeerStanding, Phase, Reason, ResourceState
-from recovery_kits import contract
+from recovery_kits import contract, registry
 from tests.api.fake_agent import FakeAgent
 from tests.released.class_names import released_name
 from tests.released.plain import plain
@@ -210,6 +210,7 @@ def _entry_points(root: Path) -> Tree:
     return {
         "scripts": _names(project["scripts"]),
         **{group: _names(entries) for group, entries in project["entry-points"].items()},
+        registry.GROUP: _names(registry.BUILT_IN),  # The registry creates the entry points of these kits.
     }
 
 

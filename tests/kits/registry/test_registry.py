@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import tomllib
 from importlib.metadata import EntryPoint
 from pathlib import Path
 
@@ -30,9 +29,7 @@ def entry_point(name: str, value: str) -> EntryPoint:
     return EntryPoint(name, value, GROUP)
 
 
-def test_built_in_kits_match_documentation_and_entry_points() -> None:
-    declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["entry-points"][GROUP]
-    assert declared.items() <= registry.BUILT_IN.items()
+def test_built_in_kits_match_documentation() -> None:
     listed = re.findall(
         r"^\| \[`([a-z0-9-]+)`\]", (ROOT / "docs/how-to/choose-kits.md").read_text(), re.MULTILINE
     )
