@@ -424,7 +424,6 @@ def test_agent_starts_threads_and_processes_only_off_the_event_loop() -> None:
         "agent/system/threads.py",
         "agent/system/log.py",  # This thread starts before the event loop.
         "agent/runtime/comparison/usage.py",  # Only the CLI starts this thread.
-        "recovery_kits/mirror/recording/recorder.py",  # This is a helper process.
         "agent/services/hosts/system.py",  # This module and the next one spawn in worker threads.
         "recovery_kits/mirror/fine/wrappers.py",
     }

@@ -6,8 +6,6 @@ Invariants:
   md/rejoin.py).
 - The rebuild writes no user data. After a crash, each leg has the old bitmap, the new bitmap or none.
   `Source` creates a bitmap for a running array that has none.
-- An earlier release cannot recover from a missing bitmap, so the rebuild is rejected while a target may be
-  running an earlier release.
 """
 
 from __future__ import annotations
@@ -24,22 +22,6 @@ from recovery_kits.mirror.source import Source
 KINDS = {"fine": True, "coarse": False}
 
 
-def replacement_blocker(tag: str, source: Source) -> str:
-    """Return a message if a target may run an earlier release, which makes replacing the bitmap unsafe.
-
-    Such a target could not take over after a crash during the replacement. Return "" if there is no such
-    target.
-    """
-    for node, controller in source.controllers.items():
-        if not controller.link.has_current_server:
-            return (
-                f"the connection to {node} was made with a release before 0.3.0, which cannot take over if "
-                f"the source fails while the bitmap is replaced; upgrade {node}, run kage mirror pause {tag} "
-                f"{node}, wait ten seconds, run kage mirror resume {tag} {node}, and repeat the command"
-            )
-    return ""
-
-
 class BitmapRebuild:
     """One run of `kage mirror rebuild-bitmap` on the source node."""
 
@@ -48,19 +30,13 @@ class BitmapRebuild:
         self._tag, self._array, self._source, self._fine = tag, array, source, fine
 
     def require_ready(self) -> None:
-        """Raise KitError unless every replica is in sync and no target runs an older disk server."""
+        """Raise KitError unless every replica is in sync."""
         if stale := [
             controller.node for controller in self._source.controllers.values() if not controller.in_sync
         ]:
             raise self._refusal(
                 f"the replica on {' and '.join(stale)} is not in sync, and a new bitmap would lose the "
                 "record of the writes that it missed; repeat the command when every replica is in sync"
-            )
-        if blocker := replacement_blocker(self._tag, self._source):
-            raise self._refusal(blocker)
-        if self._fine and not self._array.may_be_fine:
-            raise self._refusal(
-                "a fine bitmap needs release 0.5.0 on every node; upgrade the other nodes first"
             )
 
     async def run(self, _report_progress: ProgressCallback) -> str:
@@ -87,10 +63,9 @@ class BitmapRebuild:
             f"rebuilt the bitmap with chunks of {wanted // KIB} KiB "
             f"(previously {state.chunk_bytes // KIB} KiB)"
         )
-        if fine in {state.is_fine, state.is_wrapped}:
-            return result
-        pending = "scattered writes are slower" if fine else "do not downgrade this node"
-        return f"{result}; until the next switchover or restart of the mirror, {pending}"
+        if fine and not (state.is_fine or state.is_wrapped):
+            result += "; until the next switchover or restart of the mirror, scattered writes are slower"
+        return result
 
     def _refusal(self, reason: str) -> KitError:
         return KitError(self._tag, "rebuild-bitmap", reason)

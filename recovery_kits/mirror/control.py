@@ -344,7 +344,7 @@ class Controls:
             )
 
         compared = [node for node in source.controllers if node not in stale]
-        await source.end_recording("an operator started a comparison")
+        await source.leftover.end()  # A frozen array runs no pass.
         before = await self._array.state()
 
         async def work(report_progress: ProgressCallback) -> str:

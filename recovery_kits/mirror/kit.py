@@ -63,9 +63,8 @@ from recovery_kits.mirror.md.sysfs import device_size_bytes
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.operator_settings import OperatorSettings
 from recovery_kits.mirror.parameters import MirrorParameters
-from recovery_kits.mirror.recording.launcher import HelperLauncher
-from recovery_kits.mirror.recording.supervisor import Recording
 from recovery_kits.mirror.relay.launcher import RelayLauncher
+from recovery_kits.mirror.replication.leftover_recording import LeftoverRecording
 from recovery_kits.mirror.replication.link import Link, former_peers
 from recovery_kits.mirror.replication.unsent import UnsentWrites
 from recovery_kits.mirror.source import DISK_HUNG_TIMEOUT_MS, Source, clock_ms
@@ -135,14 +134,7 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
             lag_limits,
             requires_tls=lambda: encryption.required,
         )
-        self._recording = Recording(
-            spec,
-            self._array,
-            helpers=HelperLauncher(spec, tools.run),
-            unsent=self._unsent,
-            create_link=self._create_link,
-            log=tools.log,
-        )
+        self._leftover = LeftoverRecording(spec, self._array, links=self._links, log=tools.log)
         self._in_use_error = ""  # the error message if the last stop failed because the device was in use
         self._started_source: Source | None = None  # the source that `restore` has left for `attend`
         self._attach_ms: int | None = None  # how long the last `restore` waited for the targets, if it did
@@ -163,9 +155,16 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
 
     @classmethod
     def notes(cls, parameters: MirrorParameters) -> tuple[str, ...]:
-        """Return a warning if `disk` is a kernel name that may refer to another disk after a reboot."""
-        disk = str(parameters.disk)
-        return (unstable_name_warning(disk, tags=False),) if is_unstable_name(disk) else ()
+        """Return the warnings about an unstable name of `disk`, and about `fast_resync`."""
+        disk, notes = str(parameters.disk), []
+        if is_unstable_name(disk):
+            notes.append(unstable_name_warning(disk, tags=False))
+        if parameters.fast_resync:
+            notes.append(
+                "fast_resync has no effect. If the bitmap is coarse, convert it to shorten resyncs: remove "
+                "any bitmap_chunk_kib, and run `kage mirror rebuild-bitmap TAG --kind fine`"
+            )
+        return tuple(notes)
 
     @classmethod
     def touches(cls, parameters: MirrorParameters) -> tuple[Thing, ...]:
@@ -327,7 +326,7 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
                 f"replication is not encrypted; to enable TLS, run kage mirror encrypt {self.tools.tag}"
             )
         await self._mapping.update_guard(self.tools.log)
-        self._recording.adopt(self.tools.replicas.in_sync())
+        await self._leftover.find(self.tools.replicas.in_sync())
         return Source(
             self._spec,
             self._array,
@@ -340,7 +339,7 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
             max_hot_pages=self.parameters.max_hot_pages,
             relays=self._relays,
             unsent=self._unsent,
-            recording=self._recording,
+            leftover=self._leftover,
         )
 
     async def stand_by(self) -> None:
@@ -372,7 +371,6 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
     def details(self) -> Mapping[str, Any]:
         """Return the mirror's status on this node, as described by `agent.api.reports.mirrors`."""
         source, found = self._controls.source, self._found
-        state = source.state if source is not None else None
         return {
             "role": "source" if source is not None else "target" if self._target.serving else "none",
             "mode": self.parameters.mode,
@@ -381,7 +379,6 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
             "resync_limit_bytes_per_s": source.resync_limit if source is not None else None,
             "bitmap": source.bitmap_details() if source is not None else None,
             "fast_resync": self.parameters.fast_resync,
-            "can_record": self._recording.is_supported(state) if state and not state.is_fine else None,
             "legs": source.details() if source is not None else [],
             "equalized_percent": source.equalizer.percent if source is not None else None,
             "attach_ms": self._attach_ms if source is not None else None,
@@ -393,7 +390,6 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
                 "filesystem": found.filesystem.type if found is not None and found.filesystem else "",
                 **self._disk_details(),
             },
-            "outdated_server": self._target.has_outdated_server,
             "job": self._controls.jobs.details(),
         }
 
@@ -519,14 +515,12 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
         await self._disconnect()
 
     async def _stop_array(self) -> None:
-        """End any recording, so that the superblocks suit a source of any release, and stop the array."""
-        self._recording.adopt(self.tools.replicas.in_sync())
-        if self._recording.record is not None:
-            try:
-                await self._unsent.load()
-                await self._recording.end("the mirror is stopping")
-            except (OSError, NbdError) as error:
-                self.tools.log(f"cannot end the recording before the mirror stops: {error}")
+        """End any leftover recording, whose record would be lost with the array, and stop the array."""
+        try:
+            await self._leftover.find(self.tools.replicas.in_sync())
+            await self._leftover.end()
+        except (OSError, NbdError) as error:
+            self.tools.log(f"cannot end the previous agent's recording before the mirror stops: {error}")
         await self._array.stop()
 
     async def _unblock(self, stopping: asyncio.Future[None]) -> None:
@@ -601,10 +595,7 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
     def _links(self) -> list[Link]:
         """Return the links to all targets, including nodes that have left the hierarchy."""
         nodes = (*self._spec.peers, *former_peers(self._spec))
-        return [self._create_link(node) for node in nodes]
-
-    def _create_link(self, node: str) -> Link:
-        return Link(self._spec, node, self._relays, self._unsent)
+        return [Link(self._spec, node, self._relays, self._unsent) for node in nodes]
 
     def _local_disk_failure(self, state: ArrayState) -> str:
         """Return a message if the local disk has failed, has bad blocks or hangs, and otherwise ""."""

@@ -142,10 +142,8 @@ class MirrorParameters:
     fast_resync: Annotated[
         bool,
         Meta(
-            description="Whether the source may pause writes briefly to avoid a resync of entire bitmap "
-            "chunks. A target that reboots then receives only the blocks that it missed, and a planned "
-            "reconnection keeps the replica in sync. This needs a recent kernel, and can be changed while "
-            "the service runs. A mirror with a fine bitmap does not need it.",
+            description="This parameter has no effect. To shorten the resyncs of a mirror with a coarse "
+            "bitmap, run `kage mirror rebuild-bitmap TAG --kind fine`.",
             extra={"since": 4},
         ),
     ] = False

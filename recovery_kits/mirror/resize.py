@@ -15,7 +15,6 @@ import time
 from dataclasses import dataclass
 
 from recovery_kits.contract import KitError, Run
-from recovery_kits.mirror.bitmap_rebuild import replacement_blocker
 from recovery_kits.mirror.job import ProgressCallback
 from recovery_kits.mirror.md.array import Array, ArrayState
 from recovery_kits.mirror.md.sysfs import FROZEN, IDLE, SWEEP
@@ -103,7 +102,7 @@ class Growth:
             self.require_in_sync()
             size_bytes = await self._array.max_size_bytes()
             if size_bytes - before.size_bytes >= _MIN_GROWTH_BYTES:
-                await self._array.grow(await self._chunk_bytes_for(size_bytes))
+                await self._array.grow(self._source.preferred_chunk_bytes(size_bytes))
             # md may have no record that the region after the filesystem's end was never resynced.
             if interrupted:
                 await self._array.resync_from(sizes.covered_bytes)
@@ -124,19 +123,6 @@ class Growth:
             return f"{result}; no filesystem was grown, because no xfs or ext4 filesystem is mounted from it"
         await filesystem.grow()
         return f"{result}; the {filesystem.mount.type} filesystem on {filesystem.mount.mount_point} was grown"
-
-    async def _chunk_bytes_for(self, size_bytes: int) -> int:
-        """Choose the bitmap chunk size for an array of `size_bytes`.
-
-        Keep the current size if a target's release makes replacing the bitmap unsafe. Raise KitError if the
-        current size is then too small.
-        """
-        if not (blocker := replacement_blocker(self._tag, self._source)):
-            return self._source.preferred_chunk_bytes(size_bytes)
-        current_bytes = (await self._state()).chunk_bytes
-        if await self._array.min_chunk_bytes(size_bytes) > current_bytes:
-            raise self._refusal(f"growing the mirror requires a new write-intent bitmap, but {blocker}")
-        return current_bytes
 
     async def _wait_for_resync(self, report_progress: ProgressCallback) -> ArrayState:
         """Wait for the resync to finish, and return the array's state. Raise KitError if it stalls."""

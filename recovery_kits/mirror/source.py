@@ -31,13 +31,13 @@ from recovery_kits.mirror.nbd.devices import DeadLinkListener
 from recovery_kits.mirror.nbd.io_stats import LatencyMonitor, StallTimer, read_io_counters
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.operator_settings import OperatorSettings
-from recovery_kits.mirror.recording.supervisor import Recording
 from recovery_kits.mirror.relay.launcher import RelayLauncher
 from recovery_kits.mirror.replication.crash_cost import CrashCost
 from recovery_kits.mirror.replication.denials import DenialLog
 from recovery_kits.mirror.replication.equalizer import Equalizer
 from recovery_kits.mirror.replication.generations import GenerationWriter
 from recovery_kits.mirror.replication.in_sync_set import InSyncSet
+from recovery_kits.mirror.replication.leftover_recording import LeftoverRecording
 from recovery_kits.mirror.replication.leg_controller import LegContext, LegController
 from recovery_kits.mirror.replication.leg_health import MAX_POLL_GAP_MS, POLL_INTERVAL_S
 from recovery_kits.mirror.replication.leg_policy import MemberStatus
@@ -83,7 +83,7 @@ class Source:
         max_hot_pages: int | None = None,
         relays: RelayLauncher,
         unsent: UnsentWrites,
-        recording: Recording | None = None,
+        leftover: LeftoverRecording,
     ) -> None:
         """Create the source. `resync_limit` (bytes per second) and `chunk_kib` are the configured values."""
         self._spec, self._array, self._tools, self._settings = spec, array, tools, settings
@@ -108,7 +108,7 @@ class Source:
             log=tools.log,
             relays=relays,
             unsent=unsent,
-            recording=recording,
+            leftover=leftover,
             are_all_responsive=lambda: all(leg.is_responsive for leg in self.controllers.values()),
             local_latency_ms=self._disk_latency_ms,
             is_forced=lambda: voters is not None and voters.is_forced(),
@@ -134,7 +134,8 @@ class Source:
         self._probe_stalled_ms = (
             0  # the time for which the periodic read of the local disk has been timing out
         )
-        self._replica, self._recording = replica, recording
+        self._replica = replica
+        self.leftover = leftover
         self.state: ArrayState | None = None  # the most recently read state of the array
         self.mismatch_warning = ""  # the message about a mismatch that the last `verify` found, or ""
         self._disk_name = spec.disk_name
@@ -193,8 +194,6 @@ class Source:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._configure_array())
                 group.create_task(self._release_abandoned_hold())
-                if self._recording is not None:
-                    group.create_task(self._recording.keep_ready(lambda: self.state))
                 group.create_task(self._in_sync_set.run())
                 group.create_task(self._watch_dead_links(dead_links, denials))
                 group.create_task(self._poll_state(POLL_INTERVAL_S))
@@ -243,16 +242,14 @@ class Source:
         reported = ""
         while True:
             try:
-                if self._recording is not None and self.state is not None:
-                    self._recording.note_unstable_pages(self.state)
                 async with self.bitmap_lock:
                     await self.apply_resync_limit()
-                    if not self._is_recording:
+                    if not self.leftover.is_pending:
                         # The previous agent may have exited while the array was frozen to add a leg.
                         await self._array.thaw()
                     await self._array.refuse_discards()  # An older agent may have left discards enabled.
                     await self._array.require_stable_writes()
-                    if not self._former_controllers and not self._is_recording:
+                    if not self._former_controllers and not self.leftover.is_pending:
                         await self._set_raid_disks()
             except OSError as error:
                 if str(error) != reported:
@@ -262,27 +259,18 @@ class Source:
             else:
                 return
 
-    @property
-    def _is_recording(self) -> bool:
-        return self._recording is not None and self._recording.record is not None
-
     def _may_sweep(self) -> bool:
-        """Return whether every replica is in sync, and no recording or reconnection needs an idle array."""
-        return not self._is_recording and all(
+        """Return whether every replica is in sync, and no reconnection needs an idle array."""
+        return all(
             leg.in_sync and not (leg.needs_new_connection or self._in_sync_set.is_going_down(node))
             for node, leg in self.controllers.items()
         )
 
-    async def end_recording(self, reason: str) -> None:
-        """End any recording, which keeps md from running a pass. Raises OSError and NbdError."""
-        if self._recording is not None:
-            await self._recording.end(reason)
-
     async def _release_abandoned_hold(self) -> None:
-        """Let writes continue if both a guard and the previous agent were killed during a hold."""
-        if self._recording is not None and self.state is not None:
+        """Let writes continue if they are still held for a recording or a reconnection of release 0.7.0."""
+        if self.state is not None:
             try:
-                await self._recording.helpers.release_writes(self.state.name)
+                await self.leftover.release_writes(self.state.name)
             except OSError as error:
                 self._tools.log(f"cannot release the writes that the previous agent has held: {error}")
 

@@ -32,7 +32,6 @@ class MirrorSpec:
     mode: str = "sync"
     tls: bool | None = None  # None leaves the decision to the marker file; see encryption.py.
     drops_slow: bool = False  # whether a slow target is detached
-    fast_resync: bool = False  # whether writes may be held for a recording or a new connection
     preferred_path: int = 0  # the index of the replication comm path in each node's addresses
 
     @classmethod
@@ -54,7 +53,6 @@ class MirrorSpec:
             tls=parameters.tls,
             slow_after_ms=parameters.slow_after_ms,
             drops_slow=parameters.slow_target == "drop",
-            fast_resync=parameters.fast_resync,
             preferred_path=site.comm_paths.index(path) if path in site.comm_paths else 0,
         )
 

@@ -72,16 +72,9 @@ class Target:
         self.serving = False
         self.problem = ""  # the reason why the disk is not served, or ""
         self.undrained = ""  # see `Export.undrained`
-        # The server may be from an earlier release. This is checked before `serving` is set.
-        self._outdated = True
         self._last_client_counter: int | None = None  # the last result of `Server.idle_cleartext_turnover`
         # The number of changes of that result, and of consecutive polls that found a connected client.
         self._short_connections = self._connected_polls = 0
-
-    @property
-    def has_outdated_server(self) -> bool:
-        """Return whether the disk is still served by the disk server of an earlier release."""
-        return self.serving and self._outdated
 
     async def stand_by(self) -> None:
         """Keep the disk server running until cancelled, and restart it if it exits.
@@ -171,8 +164,6 @@ class Target:
         if await server.is_running():
             await server.update_credentials()
             await self._offer_tls(server)
-            # A server of this release needs no further check.
-            self._outdated = self._outdated and await server.is_outdated()
             try:
                 await self._replica.check_superblock()
             # The disk was detached. While the server holds it open, a replacement disk cannot get its device
@@ -198,7 +189,6 @@ class Target:
         if disk.content is DiskContent.LEG and not self._encryption.required:
             server = DiskServer(server.export.without_optional_tls, self._spec.runtime, self._tools.run)
         await server.start()
-        self._outdated = False
         self._tools.log(f"serving {self._spec.disk} to {', '.join(self._spec.peers)}")
 
     async def _check_host_state(self, *, is_served: bool) -> None:

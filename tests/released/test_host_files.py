@@ -1,4 +1,4 @@
-"""Tests that an upgraded agent adopts the block records and start guards that a release left on its host."""
+"""Tests that an upgraded agent reads the block records and start guards that a release left on its host."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from unittest import mock
 
 import pytest
 
-from recovery_kits.mirror.recording.record import BlockRecord, Phase
+from recovery_kits.mirror.replication.leftover_recording import Subject, read_chunks, read_subject
 from recovery_kits.systemd import guard
 from tests.released.checkout import RELEASED, recorded
-from tests.released.recorders.host_files import EXTENTS, JOB, MOUNT, SUBJECT, UNIT, guard_directories
+from tests.released.recorders.host_files import JOB, MOUNT, UNIT, guard_directories
 
 
 @pytest.fixture(params=RELEASED[3:])  # 0.4.0 introduced both.
@@ -22,12 +22,11 @@ def root(request, tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_block_record_keeps_its_phase_and_blocks(root: Path) -> None:
-    record = BlockRecord(root / "record")
-    assert (record.subject, record.phase) == (SUBJECT, Phase.COPYING)
-    assert list(record.extents(SUBJECT.size_bytes)) == EXTENTS
-    assert record.missing_bytes == sum(length for _, length in EXTENTS)
-    assert record.chunks().ranges == ((0, 0), (2, 2))
+@pytest.mark.parametrize("root", RELEASED[3:7], indirect=True)  # 0.4.0 to 0.7.0 have a recorder.
+def test_block_record_names_its_leg_and_chunks(root: Path) -> None:
+    subject = read_subject(root / "record")
+    assert subject == Subject(device="nbd0", membership=3, legs=2, size_bytes=1 << 20, chunk_bytes=1 << 18)
+    assert read_chunks(root / "record", subject).ranges == ((0, 0), (2, 2))
 
 
 def test_start_guard_is_found_and_still_controls_its_units(root: Path) -> None:

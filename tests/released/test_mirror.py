@@ -1,12 +1,12 @@
-"""Tests of a mirror during a rolling upgrade, in which one node runs a release and the other the current
-code.
-"""
+"""Tests of a mirror beside the previous release, and beside older disk servers that still run."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import re
+import socket
+import struct
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -18,14 +18,11 @@ from uuid import UUID
 import pytest
 
 from agent.process.runner import Runner
+from agent.system import procfs
 from recovery_kits.linux.processes import PYTHON_FLAGS
-from recovery_kits.mirror.certificates import credentials
-from recovery_kits.mirror.convert import disk_writes
-from recovery_kits.mirror.disk import inspect_disk
-from recovery_kits.mirror.nbd.negotiation import negotiate
+from recovery_kits.mirror.nbd import protocol
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.operator_settings import OperatorSettings, Settings
-from recovery_kits.mirror.relay.launcher import RelayLauncher
 from recovery_kits.mirror.replication.unsent import UnsentWrites
 from recovery_kits.mirror.server.export import Export
 from recovery_kits.mirror.server.leg_server import DiskServer
@@ -35,35 +32,26 @@ from tests.kits.mirror.legs import ARRAY
 from tests.kits.mirror.nbd_servers import IMAGE_BYTES, NbdSandbox
 from tests.kits.mirror.relay.helpers import NODE_CREDENTIALS, open_via_relay
 from tests.kits.mirror.server.helpers import client, known_processes, wait_for_processes
-from tests.released.checkout import RELEASED, ROOT, checkout, release_environment
+from tests.released.checkout import PREVIOUS_RELEASE, RELEASED, ROOT, checkout, release_environment
 from tests.support.capabilities import program, require
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
 LEG = UUID("5f3d2c1b-0a09-4807-8605-040302010000")
-released = pytest.mark.parametrize("commit", RELEASED)
 NBDKIT_RELEASES = RELEASED[:2]  # The disk servers of 0.1.0 and 0.2.0 run nbdkit.
-# The programs below use the names of 0.2.0. Every release resolves those in its imports, but not as keywords.
-RENAMED_KEYWORDS = {"limit_s=": "timeout_s=", '"behind":': '"async_directory":'}
-# The current counterpart of each name that the programs import when they run with the current code.
-CURRENT_OBJECTS = {
-    "Relays": RelayLauncher,
-    "Runner": Runner,
-    "credentials": credentials,
-    "disk_writes": disk_writes,
-    "inspect_disk": inspect_disk,
-    "negotiate": negotiate,
-}
+with_own_server = pytest.mark.parametrize("commit", RELEASED[2:])
+# The releases of the disk server and of the source. None stands for the current code.
+mixed = pytest.mark.parametrize(
+    ("server", "source"), [*((commit, None) for commit in RELEASED[2:]), (None, PREVIOUS_RELEASE)]
+)
 
 SOURCE = """
 import asyncio, sys
-try:
-    from recovery_kits.mirror.nbd.negotiation import negotiate
-except ImportError:  # the first release
-    from recovery_kits.mirror.negotiation import negotiate
+from recovery_kits.mirror.nbd.negotiation import negotiate
 
 async def main():
-    async with await negotiate("127.0.0.1", int(sys.argv[1]), "dir1", limit_s=20) as leg:
+    async with await negotiate("127.0.0.1", int(sys.argv[1]), "dir1", timeout_s=20) as leg:
         print(leg.size_bytes, leg.description, (await leg.read(512, 4)).hex())
 
 asyncio.run(main())
@@ -72,19 +60,16 @@ asyncio.run(main())
 SOURCE_BY_TLS = """
 import asyncio, sys
 from pathlib import Path
-from agent.runtime.process import Runner
+from agent.process.runner import Runner
 from recovery_kits.mirror.certificates import credentials
-try:
-    from recovery_kits.mirror.relay.starting import Relays
-except ImportError:  # the first release
-    from recovery_kits.mirror.relays import Relays
+from recovery_kits.mirror.relay.launcher import RelayLauncher
 
 async def main():
     folder = Path(sys.argv[2])
     shown = credentials([bytes(range(32))])
-    relays = Relays(folder, Runner(folder / "output"), lambda: shown, (1 << 20, 5_000))
+    relays = RelayLauncher(folder, Runner(folder / "output"), lambda: shown, (1 << 20, 5_000))
     where = ("127.0.0.1", int(sys.argv[1]), "dir1")
-    async with await relays.open(*where, limit_s=20, user_timeout_ms=5_000) as leg:
+    async with await relays.open(*where, timeout_s=20, user_timeout_ms=5_000) as leg:
         print(leg.size_bytes, leg.description, (await leg.read(512, 4)).hex())
 
 asyncio.run(main())
@@ -93,15 +78,13 @@ asyncio.run(main())
 TARGET = """
 import asyncio, json, sys
 from pathlib import Path
-try:
-    from recovery_kits.mirror.server.leg_server import Export, Server
-    from recovery_kits.mirror.server.processes import serving
-except ImportError:  # the first release
-    from recovery_kits.mirror.server import Export, Server, serving
+from recovery_kits.mirror.server.export import Export
+from recovery_kits.mirror.server.leg_server import DiskServer
+from recovery_kits.mirror.server.processes import find_server_processes
 
 async def main():
-    server = Server(Export(**json.loads(sys.argv[2])), Path(sys.argv[1]), None)
-    found = await serving(Path(sys.argv[1]) / "dir1")
+    server = DiskServer(Export(**json.loads(sys.argv[2])), Path(sys.argv[1]), None)
+    found = await find_server_processes(Path(sys.argv[1]) / "dir1")
     print(sum(each.directory is not None for each in found))
     await server.stop()
 
@@ -111,17 +94,15 @@ asyncio.run(main())
 WRITER = """
 import asyncio, socket, struct, sys, time
 from pathlib import Path
-from agent.runtime.process import Runner
+from agent.process.runner import Runner
 from recovery_kits.mirror.certificates import credentials
-try:
-    from recovery_kits.mirror.relay.starting import Relays
-except ImportError:  # the first release
-    from recovery_kits.mirror.relays import Relays
+from recovery_kits.mirror.relay.launcher import RelayLauncher
 
 folder, is_async = Path(sys.argv[2]), sys.argv[3] == "async"
-relays = Relays(folder, Runner(folder / "output"), lambda: credentials([bytes(range(32))]), (1 << 20, 5_000))
-behind = {"behind": folder} if is_async else {}
-opening = relays.open("127.0.0.1", int(sys.argv[1]), "dir1", limit_s=20, user_timeout_ms=5_000, **behind)
+shown = credentials([bytes(range(32))])
+relays = RelayLauncher(folder, Runner(folder / "output"), lambda: shown, (1 << 20, 5_000))
+behind = {"async_directory": folder} if is_async else {}
+opening = relays.open("127.0.0.1", int(sys.argv[1]), "dir1", timeout_s=20, user_timeout_ms=5_000, **behind)
 with asyncio.run(opening).detach(user_timeout_ms=5_000) as kernel:
     for value in range(1, 21):  # sixteen concurrent writes, then a flush
         for requests in ([(1, block * 4096, bytes([value]) * 4096) for block in range(16)], [(3, 0, b"")]):
@@ -172,22 +153,10 @@ print(found.is_converted)
 """
 
 
-def import_current(statement: re.Match[str]) -> str:
-    """Return an import of the current object under the name that `statement` imports."""
-    name = statement["name"]
-    target = CURRENT_OBJECTS[name]
-    if isinstance(target, ModuleType):
-        return f"import {target.__name__} as {name}"
-    return f"from {target.__module__} import {target.__name__} as {name}"
 
 
 def run(program: str, *arguments: str, commit: str | None) -> str:
     """Run `program` with the code of the release `commit`, or the current code if None. Return its stdout."""
-    if commit not in RELEASED[:2]:
-        for former, current in RENAMED_KEYWORDS.items():
-            program = program.replace(former, current)
-    if commit is None:
-        program = re.sub(r"from (agent|recovery_kits)\S* import (?P<name>\w+)", import_current, program)
     where = {"PYTHONPATH": str(ROOT)} if commit is None else release_environment(commit)
     argv = [sys.executable, "-P", "-c", program, *arguments]
     done = subprocess.run(
@@ -231,45 +200,62 @@ def serve(place: NbdSandbox, leg: Export, commit: str | None) -> DiskServer:
     return server
 
 
-@released
+@mixed
 @pytest.mark.parametrize("mode", ["sync", "async"])
-def test_source_opens_leg_of_other_version_in_both_directions(
-    commit: str, mode: str, place: NbdSandbox
+def test_source_opens_leg_of_other_version(
+    server: str | None, source: str | None, mode: str, place: NbdSandbox
 ) -> None:
-    for server, source in ((commit, None), (None, commit)):
-        leg = place.export(mode=mode)
-        serving = serve(place, leg, server)
-        assert run(SOURCE, str(leg.port), commit=source) == f"{IMAGE_BYTES} {mode}  00000001\n"
-        asyncio.run(serving.stop())
+    leg = place.export(mode=mode)
+    serve(place, leg, server)
+    assert run(SOURCE, str(leg.port), commit=source) == f"{IMAGE_BYTES} {mode}  00000001\n"
 
 
-@released
-def test_released_source_opens_current_target_with_default_settings(commit: str, place: NbdSandbox) -> None:
+def test_previous_source_opens_current_target_with_default_settings(place: NbdSandbox) -> None:
     leg = replace(place.export(), note=str(place.image.with_name("dir1.tls")))
     serve(place, leg, None)
-    assert run(SOURCE, str(leg.port), commit=commit) == f"{IMAGE_BYTES} sync  00000001\n"
+    assert run(SOURCE, str(leg.port), commit=PREVIOUS_RELEASE) == f"{IMAGE_BYTES} sync  00000001\n"
 
 
-@released
-def test_tls_works_between_versions_in_both_directions(commit: str, place: NbdSandbox) -> None:
-    for server, source in ((commit, None), (None, commit)):
-        leg = place.export(tls=True)
-        serving = serve(place, leg, server)
-        said = run(SOURCE_BY_TLS, str(leg.port), str(place.runtime), commit=source)
-        assert said == f"{IMAGE_BYTES} sync  00000001\n"
-        asyncio.run(serving.stop())
+@mixed
+def test_tls_works_between_versions(server: str | None, source: str | None, place: NbdSandbox) -> None:
+    leg = place.export(tls=True)
+    serve(place, leg, server)
+    output = run(SOURCE_BY_TLS, str(leg.port), str(place.runtime), commit=source)
+    assert output == f"{IMAGE_BYTES} sync  00000001\n"
 
 
-@released
+@mixed
 @pytest.mark.parametrize("mode", ["sync", "async"])
-@pytest.mark.parametrize("released_end", ["source", "target"])
-def test_writes_replicate_between_a_released_node_and_a_current_one(
-    commit: str, mode: str, released_end: str, place: NbdSandbox
+def test_writes_replicate_between_versions(
+    server: str | None, source: str | None, mode: str, place: NbdSandbox
 ) -> None:
     leg = place.export(tls=True, mode=mode)
-    serve(place, leg, commit if released_end == "target" else None)
-    run(WRITER, str(leg.port), str(place.runtime), mode, commit=commit if released_end == "source" else None)
+    serve(place, leg, server)
+    run(WRITER, str(leg.port), str(place.runtime), mode, commit=source)
     assert place.image.read_bytes()[: 16 * 4_096] == bytes([20]) * 16 * 4_096
+
+
+@pytest.mark.parametrize("commit", NBDKIT_RELEASES)
+def test_nbdkit_is_refused_as_a_target(commit: str, place: NbdSandbox) -> None:
+    serve(place, leg := place.export(), commit)
+    with pytest.raises(NbdError, match="does not guarantee durable writes"):
+        asyncio.run(client(leg))
+
+
+@pytest.mark.parametrize("commit", NBDKIT_RELEASES)
+def test_connected_nbdkit_is_found_and_killed(commit: str, place: NbdSandbox) -> None:
+    server = serve(place, leg := place.export(), commit)
+    with socket.create_connection(("127.0.0.1", leg.port), timeout=20) as source:
+        assert source.recv(8, socket.MSG_WAITALL) == protocol.MAGIC
+        go = struct.pack(">I4sH", 4, leg.name.encode(), 0)
+        option = protocol.OPTION.pack(protocol.OPTION_MAGIC, protocol.OPTION_GO, len(go))
+        source.sendall(protocol.CLIENT_FLAGS.pack(protocol.FIXED_NEWSTYLE) + option + go)
+        pids = [process.pid for process in asyncio.run(wait_for_processes(place, leg, children=1))]
+        wait_until(lambda: "nbdkit" in {procfs.read_stat(pid).name for pid in pids})
+        asyncio.run(server.stop())
+        while source.recv(4_096):  # A surviving nbdkit would keep the connection open.
+            pass
+    assert asyncio.run(known_processes(place, leg)) == []
 
 
 @pytest.mark.parametrize("commit", NBDKIT_RELEASES)
@@ -292,7 +278,7 @@ def test_idle_released_server_is_replaced_after_an_upgrade_in_place(
     assert new.is_current
 
 
-@released
+@with_own_server
 def test_released_server_is_not_replaced_while_client_is_connected(commit: str, place: NbdSandbox) -> None:
     leg = place.export(tls=True)
     serving = serve(place, leg, commit)
@@ -306,7 +292,7 @@ def test_released_server_is_not_replaced_while_client_is_connected(commit: str, 
     asyncio.run(scenario())
 
 
-@released
+@with_own_server
 def test_released_server_is_replaced_when_peer_is_removed(commit: str, place: NbdSandbox) -> None:
     leg = place.export(peers=("127.0.0.1", "127.0.0.3"))
     serve(place, leg, commit)
@@ -320,14 +306,13 @@ def test_released_server_is_replaced_when_peer_is_removed(commit: str, place: Nb
     asyncio.run(scenario())
 
 
-@released
-def test_release_finds_and_stops_all_processes_of_current_server(commit: str, place: NbdSandbox) -> None:
+def test_previous_release_finds_and_stops_all_processes_of_current_server(place: NbdSandbox) -> None:
     leg = place.export()
     serve(place, leg, None)
 
     async def scenario() -> None:
         async with await client(leg):
-            assert run(TARGET, str(place.runtime), leg.to_json(), commit=commit) == "2\n"
+            assert run(TARGET, str(place.runtime), leg.to_json(), commit=PREVIOUS_RELEASE) == "2\n"
             assert await known_processes(place, leg) == []
 
     asyncio.run(scenario())

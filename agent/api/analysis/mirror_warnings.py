@@ -39,27 +39,17 @@ def mirror_warnings(mirror: MirrorReport) -> Iterator[str]:
 
 
 def _connection_warnings(mirror: MirrorReport) -> Iterator[str]:
-    """Yield warnings about problems that only a new replication connection fixes.
-
-    A source of release 0.3.0 or earlier never replaces a working connection by itself.
-    """
-    for node, node_status in mirror.nodes.items():
+    """Yield a warning for each replication connection that does not use the configured comm path."""
+    for node in mirror.nodes:
         leg = mirror.leg(node)
         if leg is None or leg.state not in {"in-sync", "copying"}:
             continue
-        arguments = f"{mirror.tag} {node}"
         if leg.address and leg.preferred_address not in {"", leg.address}:
             yield (
                 f"replication to {node} uses {leg.address} instead of {leg.preferred_address} on the "
-                "configured comm path. With a fine bitmap or fast_resync, it returns when that path works. "
-                f"To force that, at the cost of a resync: kage mirror resync {arguments}"
+                "configured comm path. With a fine bitmap, it returns when that path works. "
+                f"To force that, at the cost of a resync: kage mirror resync {mirror.tag} {node}"
             )
-        if node_status.details is not None and node_status.details.outdated_server:
-            # `pause` returns before the leg is detached, and the target polls for an idle server.
-            reconnect = (
-                f"kage mirror pause {arguments}, wait ten seconds, then kage mirror resume {arguments}"
-            )
-            yield f"{node} runs the slower disk server of a release before 0.3.0. To replace it: {reconnect}"
 
 
 def _bitmap_warnings(tag: str, source: MirrorOnNode) -> Iterator[str]:
@@ -76,7 +66,7 @@ def _bitmap_warnings(tag: str, source: MirrorOnNode) -> Iterator[str]:
 
 
 def _resync_warnings(tag: str, source: MirrorOnNode) -> Iterator[str]:
-    """Point to a fine bitmap or `fast_resync` during a large resync, and after a large bitmap resync."""
+    """Point to a fine bitmap during a large resync, and after a large bitmap resync."""
     if (details := source.details) is None:
         return
     sizes = [leg.bytes_left or 0 for leg in details.legs]
@@ -87,17 +77,6 @@ def _resync_warnings(tag: str, source: MirrorOnNode) -> Iterator[str]:
         yield (
             "a replica that returns can need a long resync. To shorten it, convert the bitmap: "
             f"kage mirror rebuild-bitmap {tag} --kind fine; see {page('docs/how-to/operate-a-mirror.md')}"
-        )
-    elif details.can_record and not details.fast_resync:
-        yield (
-            "a target that reboots can need a long resync. To send it only the blocks that it missed, set "
-            f"fast_resync = true; see {page('docs/how-to/operate-a-mirror.md')}"
-        )
-    elif details.can_record is False and details.fast_resync:
-        yield (
-            f"fast_resync cannot record missed blocks on this source; "
-            f"{page('docs/explanation/replication.md')} lists "
-            "the conditions, such as the kernel version"
         )
 
 

@@ -105,9 +105,9 @@ class MirrorDetails(msgspec.Struct, frozen=True, kw_only=True):
     disk: DiskDetails = DiskDetails()
     job: JobDetails | None = None
     bitmap: BitmapDetails | None = None  # Reported by the source.
-    fast_resync: bool = False  # The value of the mirror's parameter.
-    can_record: bool | None = None  # Whether the source could record missed blocks with `fast_resync`.
-    outdated_server: bool = False  # This target still runs the disk server of an earlier release.
+    fast_resync: bool = False  # The value of the mirror's parameter, which has no effect.
+    can_record: bool | None = None  # Only a source of release 0.7.0 reports whether it can record blocks.
+    outdated_server: bool = False  # Only a target of release 0.7.0 reports that it still runs nbdkit.
     attach_ms: int | None = None  # How long the source's planned start waited for the targets, if it did.
     # How much of a new mirror's unused space is identical on all replicas. None once all of it is.
     equalized_percent: float | None = None

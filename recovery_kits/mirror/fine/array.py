@@ -12,7 +12,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from agent.core.protocol_version import FINE_BITMAP_VERSION
 from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import Tools
 from recovery_kits.mirror.fine.table import PAGE, Header, open_device
@@ -40,21 +39,15 @@ class FineArray(Array):
     def __init__(self, spec: MirrorSpec, tools: Tools, blocking: BlockingRunner) -> None:
         super().__init__(spec.device, spec.uuid, spec.leg, run=tools.run, blocking=blocking)
         self.wrappers, self._log = Wrappers(spec, tools.run), tools.log
-        self._protocol_version = tools.protocol_version
         self.placement_lock = asyncio.Lock()  # held while pages are placed or the bitmap is replaced
         # Each leg since the assembly has a file here, named after its UUID, with the bits of its last resync.
         self._members = self.wrappers.directory / "members"
 
-    @property
-    def may_be_fine(self) -> bool:
-        """Return whether every node supports a fine bitmap. An older source would run it without wrappers."""
-        return self._protocol_version() >= FINE_BITMAP_VERSION
-
     async def create(self, *, chunk_bytes: int | None = None, **options: Any) -> None:
-        """Create the array. It gets a fine bitmap unless `chunk_bytes` is given or a node is too old."""
+        """Create the array. It gets a fine bitmap unless `chunk_bytes` is given."""
         is_new = isinstance(await self._read_metadata(Path(self.disk)), NoLeg)
         await super().create(chunk_bytes=chunk_bytes, **options)
-        if is_new and chunk_bytes is None and self.may_be_fine:
+        if is_new and chunk_bytes is None:
             size_bytes = (await self._sysfs_reader.run(self._running)).size_bytes
             await self.change_bitmap(geometry.fine_chunk_bytes(size_bytes), fine=True)
 

@@ -1,5 +1,6 @@
-"""Removes the empty slot that an interrupted recording leaves in the superblocks of a mirror's legs.
+"""Removes the empty slot that an interrupted recording has left in the superblocks of a mirror's legs.
 
+leftover_recording.py describes such a recording, which releases 0.4.0 to 0.7.0 make.
 md can remove a slot itself, but it then renumbers the running legs, and an absent leg needs a full resync.
 
 Invariants:

@@ -1,7 +1,8 @@
 """The gap mark: a note on a leg that its bitmap may not cover the writes that one other leg has missed.
 
-md can clear such bits while it still trusts a recorder. The mark is the sector before the superblock, which
-md never writes, so a node that takes over finds it on its own disk.
+Releases 0.4.0 to 0.7.0 write the mark while md still trusts their recorder, and can therefore clear such
+bits. It is the sector before the superblock, which md never writes, so a node that takes over finds it on its
+own disk.
 
 Invariants:
 - A mark is valid only on the leg whose UUID it contains. A full resync gives a leg a new UUID.
@@ -12,14 +13,10 @@ from __future__ import annotations
 
 import struct
 
-from recovery_kits.mirror.md.first_block import open_first_block
 from recovery_kits.mirror.md.superblock import (
     SECTOR,
     SUPERBLOCK_AT,
-    SUPERBLOCK_BYTES,
-    NoLeg,
     Superblock,
-    parse_superblock,
 )
 
 _MAGIC, _MARK_AT = b"KAGEMUSHA-GAP 1\n", SUPERBLOCK_AT - SECTOR
@@ -32,13 +29,3 @@ def parse_gap_mark(head: bytes, leg: Superblock, events_cleared: int) -> int | N
     magic, device, slot, events = _MARK.unpack_from(head, _MARK_AT)
     is_valid = (magic, device) == (_MAGIC, leg.device_uuid.bytes) and events_cleared <= events + _EVENT_MARGIN
     return int(slot) if is_valid else None
-
-
-def write_gap_mark(device: str, slot: int | None) -> None:
-    """Durably mark a running leg for `slot`, or remove its mark. Performs blocking I/O. Raises OSError."""
-    with open_first_block(device) as disk:
-        head = disk.read(0, SUPERBLOCK_AT + SUPERBLOCK_BYTES)
-        if isinstance(leg := parse_superblock(head[SUPERBLOCK_AT:]), NoLeg):
-            raise disk.error(leg.problem)
-        mark = b"" if slot is None else _MARK.pack(_MAGIC, leg.device_uuid.bytes, slot, leg.events)
-        disk.write(0, head[:_MARK_AT] + mark.ljust(SECTOR, b"\0"))

@@ -95,14 +95,13 @@ def require_capacity(running: Leg, size_bytes: int) -> None:
         )
 
 
-def require_same_sectors(found: Leg | NoLeg, own_bytes: int, peer_bytes: int | None) -> None:
+def require_same_sectors(found: Leg | NoLeg, own_bytes: int, peer_bytes: int) -> None:
     """Raise LegRefusedError if a target's blank disk has a different logical sector size than the source's.
 
     A filesystem that was created for one sector size may not mount on another. The check is skipped for a
-    disk that already holds a leg, and if `peer_bytes` is None because an older disk server does not report
-    the size.
+    disk that already holds a leg.
     """
-    if isinstance(found, NoLeg) and peer_bytes not in {None, own_bytes}:
+    if isinstance(found, NoLeg) and peer_bytes != own_bytes:
         raise LegRefusedError(
             f"the target's disk has {peer_bytes}-byte logical sectors and the source's disk has "
             f"{own_bytes}-byte sectors, so the filesystem might not mount after a switchover; replace the "

@@ -30,7 +30,7 @@ Lost dirty bits are detected as follows:
 - A superblock in which a third disk has the other leg's slot is direct evidence. After that disk has been
   removed, only the counters remain as evidence. A full resync clears bits as it proceeds without updating
   `events_cleared`, so the array gets a new bitmap before every full resync (see leg_controller.py).
-- md can also clear bits while a recorder is starting. The other targets then have a mark (see gap_mark.py).
+- md may have cleared bits while a recorder was starting. The other targets then have a mark (gap_mark.py).
 
 Two cases are not detected:
 - A leg was rolled back to an earlier state within its current generation (see generation.py).

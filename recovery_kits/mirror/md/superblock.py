@@ -38,7 +38,6 @@ LAST_SLOT: Final = 0xFEFF  # Higher role values mean "spare", "faulty" or "journ
 _FAULTY, _SPARE = 0xFFFE, 0xFFFF
 _UPDATE_SECONDS = (1 << 40) - 1  # mask for the seconds of a timestamp; the higher bits are microseconds
 _WRITE_MOSTLY = 1
-_RESYNC_OFFSET_AT = 208
 _BLOCK_SIZE = slice(224, 228)
 _PADDING = (slice(12, 16), slice(228, 256))
 
@@ -197,11 +196,6 @@ def _parse(block: bytes) -> Superblock | NoLeg:
         last_bitmap_at_bytes=SUPERBLOCK_AT + bitmap_offset * SECTOR,
         uses_padding=any(any(block[padding]) for padding in _PADDING),
     )
-
-
-def is_clean(block: bytes) -> bool:
-    """Return whether the raw superblock `block` shows an idle array that needs no resync."""
-    return block[_RESYNC_OFFSET_AT : _RESYNC_OFFSET_AT + 8] == b"\xff" * 8
 
 
 def with_raid_disks(block: bytes, raid_disks: int) -> bytes:

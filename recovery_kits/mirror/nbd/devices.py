@@ -124,11 +124,6 @@ async def grow(index: int, size_bytes: int, *, identifier: str) -> None:
         await _run_in_thread(_CHANGE_TIMEOUT_S, subject, lambda: _send_command(_RECONFIGURE, payload))
 
 
-def sends_flushes(index: int) -> bool:
-    """Return whether an NBD device was created for a server that needs flushes, which cannot be changed."""
-    return _first_line(_BLOCK_DEVICES / f"nbd{index}/queue/write_cache") == "write back"
-
-
 async def disconnect(index: int, *, timeout_s: float = 30.0) -> None:
     """Disconnect an NBD device, which fails its waiting requests.
 

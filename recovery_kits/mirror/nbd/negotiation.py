@@ -34,7 +34,7 @@ class ExportInfo:
     size_bytes: int
     flags: Flag
     description: str = ""
-    sector_bytes: int | None = None  # None: the server does not report `protocol.INFO_REPLICA`
+    sector_bytes: int = 0  # from `protocol.INFO_REPLICA`
 
 
 async def negotiate(
@@ -173,15 +173,11 @@ async def select_export(wire: Wire, name: str) -> ExportInfo:
     payload = struct.pack(">I", len(export)) + export + info_requests
     await wire.send(protocol.OPTION.pack(protocol.OPTION_MAGIC, protocol.OPTION_GO, len(payload)) + payload)
     info: ExportInfo | None = None
-    description, sector_bytes = "", None
+    description, sector_bytes = "", 0
     for _ in range(_MAX_OPTION_REPLIES):
         kind, reply = await _read_option_reply(wire, protocol.OPTION_GO)
         if kind == protocol.ACK:
-            if info is None:
-                raise wire.error(
-                    "the NBD handshake failed: the disk server did not report the size of its disk"
-                )
-            return replace(info, description=description, sector_bytes=sector_bytes)
+            return _complete_info(wire, info, description, sector_bytes)
         if kind == protocol.ERROR_TLS_REQUIRED:
             reason = "the disk server requires TLS. Check that `tls` is the same in all nodes' configurations"
             raise NbdError(wire.subject, reason, errno.ENOKEY)
@@ -199,6 +195,17 @@ async def select_export(wire: Wire, name: str) -> ExportInfo:
             elif info_type == protocol.INFO_REPLICA and len(reply) >= protocol.REPLICA.size:
                 _, sector_bytes = protocol.REPLICA.unpack_from(reply)
     raise wire.error(f"the server sent {_MAX_OPTION_REPLIES} replies without completing the handshake")
+
+
+def _complete_info(wire: Wire, info: ExportInfo | None, description: str, sector_bytes: int) -> ExportInfo:
+    if info is None:
+        raise wire.error("the NBD handshake failed: the disk server did not report the size of its disk")
+    if not sector_bytes:
+        raise wire.error(
+            "the disk server does not guarantee durable writes. If it is the nbdkit of Kagemusha 0.1.0 or "
+            "0.2.0, upgrade that node, whose agent then replaces it"
+        )
+    return replace(info, description=description, sector_bytes=sector_bytes)
 
 
 async def _read_option_reply(wire: Wire, expected_option: int) -> tuple[int, bytes]:

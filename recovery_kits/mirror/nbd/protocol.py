@@ -3,8 +3,8 @@
 Source: https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md (fixed newstyle, NBD_OPT_GO,
 simple replies).
 
-The project adds one information type to NBD_OPT_GO, `INFO_REPLICA`. A server that does not know it ignores
-the request, as the protocol requires. A server that reports it makes three guarantees:
+The project adds one information type to NBD_OPT_GO, `INFO_REPLICA`. The client refuses a server that does
+not report it. A server that reports it makes three guarantees:
 - A write is durable when it is acknowledged, with or without the FUA flag.
 - Overlapping requests take effect in the order in which they were sent.
 - In async mode, a flush is a barrier: no later request starts until every earlier one has succeeded.

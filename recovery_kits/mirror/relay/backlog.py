@@ -195,15 +195,11 @@ class Backlog:
         self._writes.append(write)
         self.load = self.load.plus(Load(length, 1, after_flush))
 
-    def confirm(self, count: int) -> Load:
-        """Remove the oldest `count` writes, now durable on the target, and return their total load."""
-        size_bytes = barriers = 0
-        for _ in range(count):
-            write = self._writes.popleft()
-            self._record.drop(write)
-            size_bytes += write.length
-            barriers += write.after_flush
-        confirmed = Load(size_bytes, count, barriers)
+    def confirm(self) -> Load:
+        """Remove the oldest write, now durable on the target, and return its load."""
+        write = self._writes.popleft()
+        self._record.drop(write)
+        confirmed = Load(write.length, 1, write.after_flush)
         self.load = self.load.plus(confirmed, -1)
         return confirmed
 

@@ -94,5 +94,5 @@ def decode_reply(line: bytes) -> ExportInfo:
     if "reason" in values:
         raise NbdError(values["subject"], values["reason"], values["errno"])
     return ExportInfo(
-        values["size_bytes"], Flag(values["flags"]), values["description"], values.get("sector_bytes")
+        values["size_bytes"], Flag(values["flags"]), values["description"], values["sector_bytes"]
     )

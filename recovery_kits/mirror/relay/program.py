@@ -83,7 +83,5 @@ async def _relay_async(kernel: Wire, target: Wire, settings: AsyncSettings, info
     record = WriteRecord(directory / "record", info.size_bytes)
     (directory / "report").unlink(missing_ok=True)
     await kernel.send(encode_reply(info))
-    bound, pipelined = LagLimit(settings.most_bytes, settings.within_ms), info.sector_bytes is not None
-    return await WriteBehind(
-        kernel, target, bound, pipelined=pipelined, record=record, report=directory / "report"
-    ).run()
+    bound = LagLimit(settings.most_bytes, settings.within_ms)
+    return await WriteBehind(kernel, target, bound, record=record, report=directory / "report").run()

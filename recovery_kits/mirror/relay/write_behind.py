@@ -3,8 +3,7 @@
 Invariants:
 - The target's disk always has a state that the source's disk could have after a power cut: a write that
   follows a flush starts only when everything before that flush is durable. The target enforces this barrier
-  (see `protocol.INFO_REPLICA`), so a commit costs no round trip. For a server of an earlier release, the
-  relay waits at each barrier instead.
+  (see `protocol.INFO_REPLICA`), so a commit costs no round trip.
 - The amount of data that is acknowledged but not yet durable on the target is bounded (`Backlog`). Writes
   wait at the bound, and earlier for a slow target (`Admission`). A flush never waits: the kernel does not
   count waiting flushes, so the agent could not see that the target is stuck.
@@ -31,8 +30,6 @@ _REPORT_INTERVAL_S = 0.25
 _MAX_THROTTLE_S = 0.25  # admission control delays a write at most this long, while the target makes progress
 _FAIR_SHARE = 16  # requests that are read from the kernel before the other tasks get a turn
 _SEND_BYTES = 64 << 10  # small requests share one system call
-# The most that one FUA write confirms on a server of an earlier release.
-_GROUP_BYTES, _GROUP_WRITES = 1 << 20, 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +49,7 @@ class _Pending:
     """A request that awaits the target's reply. Every server replies in order in async mode."""
 
     cookie: int
-    confirms: int = 0  # the number of writes that the reply proves durable
+    is_write: bool = False  # The reply proves that the write is durable.
     read: _Request | None = None
 
 
@@ -65,19 +62,16 @@ class WriteBehind:
         target: Wire,
         bound: LagLimit,
         *,
-        pipelined: bool,
         record: WriteRecord,
         report: Path,
     ) -> None:
-        """Set `pipelined` if the target's server reports `protocol.INFO_REPLICA`."""
-        self._kernel, self._target, self._pipelined = kernel, target, pipelined
+        self._kernel, self._target = kernel, target
         self._backlog, self._admission = Backlog(bound, record), Admission(bound)
         self._report_path = report
         self._unsent, self._pending = deque[_Request](), deque[_Pending]()
-        self._queued, self._confirmed, self._answered = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._queued, self._confirmed = asyncio.Event(), asyncio.Event()
         self._replying = asyncio.Lock()  # replies to the kernel must not interleave
         self._cookie = 0
-        self._group_writes = self._group_bytes = 0  # sent since the last write that confirms any
 
     async def run(self) -> str:
         """Relay requests until the kernel has disconnected and the backlog is empty.
@@ -157,47 +151,23 @@ class WriteBehind:
         while True:
             while not self._unsent:
                 await _wait_for_next(self._queued)
-            while self._pending and self._waits_at(self._unsent[0]):
-                await _wait_for_next(self._answered)
             message = self._encode(self._unsent.popleft())
-            while self._unsent and len(message) < _SEND_BYTES and not self._waits_at(self._unsent[0]):
+            while self._unsent and len(message) < _SEND_BYTES:
                 message += self._encode(self._unsent.popleft())
             await self._target.send(message)
-
-    def _waits_at(self, request: _Request) -> bool:
-        """Return whether the relay itself must enforce a barrier before this request."""
-        return request.after_flush and not self._pipelined
 
     def _encode(self, request: _Request) -> bytes:
         if request.command == READ:
             return self._header(READ, request, read=request)
-        barrier = self._header(FLUSH, None) if request.after_flush and self._pipelined else b""
-        return barrier + self._header(WRITE, request, confirms=self._close_group(request)) + request.data
+        barrier = self._header(FLUSH, None) if request.after_flush else b""
+        return barrier + self._header(WRITE, request) + request.data
 
-    def _close_group(self, write: _Request) -> int:
-        """Add `write` to the current group, and return how many writes the reply to it will prove durable.
-
-        The result is 0 if the group stays open. A server of an earlier release executes one request at a time
-        and flushes the whole disk for a write with FUA. To save flushes, only the last write of a group
-        carries that flag.
-        """
-        self._group_writes += 1
-        self._group_bytes += write.length
-        follows = bool(self._unsent) and self._unsent[0].command == WRITE and not self._unsent[0].after_flush
-        has_room = self._group_writes < _GROUP_WRITES and self._group_bytes < _GROUP_BYTES
-        if follows and has_room and not self._pipelined:
-            return 0
-        count, self._group_writes, self._group_bytes = self._group_writes, 0, 0
-        return count
-
-    def _header(
-        self, command: int, request: _Request | None, *, confirms: int = 0, read: _Request | None = None
-    ) -> bytes:
+    def _header(self, command: int, request: _Request | None, *, read: _Request | None = None) -> bytes:
         """Encode the header of a request to the target, and register the request as awaiting a reply."""
         self._cookie += 1
-        self._pending.append(_Pending(self._cookie, confirms, read))
+        self._pending.append(_Pending(self._cookie, command == WRITE, read))
         extent = (0, 0) if request is None else (request.offset, request.length)
-        flags = protocol.FUA if confirms else 0
+        flags = protocol.FUA if command == WRITE else 0
         return REQUEST.pack(protocol.REQUEST_MAGIC, flags, command, self._cookie, *extent)
 
     async def _receive(self) -> None:
@@ -211,11 +181,10 @@ class WriteBehind:
             if error:
                 raise self._target.error(f"the target's disk failed: {os.strerror(error)}")
             pending = self._pending.popleft()
-            self._answered.set()
-            if pending.confirms:
+            if pending.is_write:
                 now_ms = clock_ms()
                 waited_ms = self._backlog.oldest_ms(now_ms)
-                self._admission.record(self._backlog.confirm(pending.confirms), waited_ms, now_ms)
+                self._admission.record(self._backlog.confirm(), waited_ms, now_ms)
                 self._confirmed.set()
             elif pending.read is not None:
                 data = await self._target.read_exactly(pending.read.length)

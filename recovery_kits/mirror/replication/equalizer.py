@@ -209,7 +209,4 @@ class Equalizer:
             for member in sorted(state.members, key=lambda member: not member.write_mostly):
                 write_note(f"/dev/{member.name}", note)
 
-        # No recording starts under this lock. It would write its gap mark to the same block.
-        recording = self._context.recording
-        async with recording.helpers.hold_lock if recording is not None else nullcontext():
-            await self._writer.run(write)
+        await self._writer.run(write)

@@ -1,8 +1,8 @@
 """Advances the generation of the in-sync legs (see md/generation.py), and reports it to the voters.
 
 Invariants:
-- A write counts only if its leg has stayed in sync until the write is durable on the target. A recorder or an
-  async relay acknowledges writes that the target may never receive.
+- A write counts only if its leg has stayed in sync until the write is durable on the target. An async relay
+  acknowledges writes that the target may never receive.
 - No write and no move waits for a generation, and a failure only delays the next one.
 """
 

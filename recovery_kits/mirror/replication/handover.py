@@ -1,8 +1,8 @@
 """Replaces the working connection of an in-sync leg, without failing the leg or copying anything.
 
-A new connection returns the leg to its comm path, shows the size of an enlarged disk, and lets the target
-replace the disk server of an earlier release. The disk server closes the old connection when it accepts the
-new one. Writes are held meanwhile, so that the kernel has nothing to resend.
+A new connection returns the leg to its comm path, and shows the size of an enlarged disk. The disk server
+closes the old connection when it accepts the new one. The leg's wrapper holds back its requests meanwhile, so
+that the kernel has nothing to resend. An array without wrappers attaches the leg again instead.
 
 Invariants:
 - The kernel gets the new connection only if it leads to the same leg, and the old relay had no unsent write.
@@ -15,47 +15,40 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, suppress
 
 from agent.core.ids import Instant
+from recovery_kits.mirror.fine.wrappers import Wrappers
 from recovery_kits.mirror.nbd.negotiation import Session
 from recovery_kits.mirror.nbd.protocol import NbdError
-from recovery_kits.mirror.recording.controls import MdControls
-from recovery_kits.mirror.recording.launcher import HelperLauncher
 from recovery_kits.mirror.replication.lag import LagTracker
 from recovery_kits.mirror.replication.leg_policy import Backoff
 from recovery_kits.mirror.replication.link import Link
+from recovery_kits.mirror.spec import MirrorSpec
 
 _PROBE_INTERVAL_MS, _STABLE_PROBES = 10_000, 3
 _BACKOFF_MS = (60_000, 600_000, 3_600_000)  # Each return delays writes, so a flapping path is tried rarely.
-_MAX_SERVER_ATTEMPTS = 3
-_SERVER_IDLE_S = 1.3  # A target's agent checks once per second whether its outdated server is idle.
-_SERVER_START_S = 3.0
-_POLL_INTERVAL_S, _RETRY_INTERVAL_S = 0.02, 0.1
+_MIN_HOLD_S = 1.0
+_POLL_INTERVAL_S = 0.02
 
 
 class ReturnSchedule:
-    """Decides when a leg returns to its comm path or to a current disk server by itself."""
+    """Decides when a leg returns to its comm path by itself."""
 
     def __init__(self) -> None:
         self._probe, self._backoff = Backoff(_PROBE_INTERVAL_MS), Backoff(*_BACKOFF_MS)
-        self._good_probes = self._server_attempts = 0
+        self._good_probes = 0
 
     async def is_due(self, link: Link, now: Instant, *, timeout_s: float) -> bool:
         """Probe the configured comm path if it is time to, and return whether to replace the connection."""
         if not (self._probe.may_try(now) and self._backoff.may_try(now)):
             return False
         self._probe.record_failure(now)
-        if not link.has_current_server:  # A probe could displace the client of such a server.
-            is_wanted = self._server_attempts < _MAX_SERVER_ATTEMPTS
-        else:
-            is_elsewhere = link.address != link.preferred_address
-            is_wanted = is_elsewhere and await link.is_reachable(timeout_s=timeout_s, preferred_only=True)
+        is_elsewhere = link.address != link.preferred_address
+        is_wanted = is_elsewhere and await link.is_reachable(timeout_s=timeout_s, preferred_only=True)
         self._good_probes = self._good_probes + 1 if is_wanted else 0
         if self._good_probes < _STABLE_PROBES:
             return False
         self._good_probes = 0
-        self._server_attempts += not link.has_current_server
         self._backoff.record_failure(now)
         return True
 
@@ -67,25 +60,21 @@ class Handover:
         self,
         link: Link,
         lag: LagTracker,
-        helpers: HelperLauncher,
+        spec: MirrorSpec,
         validate: Callable[[Session], Awaitable[None]],
     ) -> None:
         """Prepare the replacement. `validate` raises unless a session leads to the unchanged leg."""
-        self._link, self._lag, self._helpers, self._validate = link, lag, helpers, validate
+        self._link, self._lag, self._validate = link, lag, validate
+        self._limit_s = max(_MIN_HOLD_S, spec.dead_after_ms / 1_000)  # The longest hold.
 
-    async def run(
-        self, array: str, hold_leg: Callable[[float], AbstractAsyncContextManager[None]] | None = None
-    ) -> None:
-        """Replace the connection. Raises OSError, NbdError, CommandFailed and the errors of `validate`.
-
-        `hold_leg` holds back the leg's requests for a given time. Without it, md holds the array's writes.
-        """
-        link, limit_s = self._link, self._helpers.limit_s
+    async def run(self, wrappers: Wrappers) -> None:
+        """Replace the connection. Raises OSError, NbdError, CommandFailed and the errors of `validate`."""
+        link, limit_s = self._link, self._limit_s
         if self._lag.details().get("lag_s", 0) > limit_s / 4:
             raise OSError(errno.EBUSY, "the target lags too far behind to replace its connection")
-        async with hold_leg(limit_s) if hold_leg else self._helpers.writes_held(array):
+        async with wrappers.held(link.device, limit_s):
             async with asyncio.timeout(limit_s):
-                await self._drain_relay(None if hold_leg else MdControls(array))
+                await self._drain_relay()
             with link.replacing():
                 async with await self._open() as session, asyncio.timeout(limit_s):
                     await link.wait_until_dead()
@@ -94,33 +83,23 @@ class Handover:
                     await self._lag.after_attach()
                     await link.replace(session)
 
-    async def _drain_relay(self, md: MdControls | None) -> None:
-        """Wait until an async relay has delivered everything, including the superblock of a held `md`."""
+    async def _drain_relay(self) -> None:
+        """Wait until an async relay has delivered everything."""
         while self._lag.may_have_unsent:
-            is_clean = md is None or md.read("array_state") == "clean"
             await asyncio.sleep(_POLL_INTERVAL_S)
-            if is_clean and not self._link.io_counters().in_flight and self._lag.is_delivered():
+            if not self._link.io_counters().in_flight and self._lag.is_delivered():
                 return
 
     async def _open(self) -> Session:
-        link, working = self._link, self._link.address
-        async with asyncio.timeout(self._helpers.limit_s):
+        working = self._link.address
+        async with asyncio.timeout(self._limit_s):
             try:
-                session = await self._open_at(link.preferred_address)
+                return await self._open_at(self._link.preferred_address)
             except NbdError:
-                session = await self._open_at(working)
-        if session.sector_bytes is not None:
-            return session
-        session.close()
-        await asyncio.sleep(_SERVER_IDLE_S)
-        async with asyncio.timeout(max(_SERVER_START_S, self._helpers.limit_s)):
-            while True:
-                with suppress(NbdError):
-                    return await self._open_at(link.address)
-                await asyncio.sleep(_RETRY_INTERVAL_S)
+                return await self._open_at(working)
 
     async def _open_at(self, address: str) -> Session:
-        limit_s = self._helpers.limit_s
+        limit_s = self._limit_s
         self._link.async_directory = self._lag.create_relay_directory()
         async with asyncio.timeout(limit_s):
             session = await self._link.open_address(address, timeout_s=limit_s / 2)

@@ -16,7 +16,6 @@ import asyncio
 import errno
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict, dataclass
-from functools import partial
 from typing import Any
 
 from agent.core.ids import Instant, later
@@ -48,14 +47,13 @@ from recovery_kits.mirror.md.superblock import (
 from recovery_kits.mirror.md.sysfs import IDLE, MemberState
 from recovery_kits.mirror.nbd.negotiation import Session
 from recovery_kits.mirror.nbd.protocol import NbdError
-from recovery_kits.mirror.recording.record import BlockRecord, Phase
-from recovery_kits.mirror.recording.supervisor import Recording, fail_leg
 from recovery_kits.mirror.relay.launcher import RelayLauncher
 from recovery_kits.mirror.replication.attachment import Attachment
 from recovery_kits.mirror.replication.denials import DENIAL_REASON
 from recovery_kits.mirror.replication.handover import Handover, ReturnSchedule
 from recovery_kits.mirror.replication.in_sync_set import InSyncSet
 from recovery_kits.mirror.replication.lag import LagTracker
+from recovery_kits.mirror.replication.leftover_recording import LeftoverRecording
 from recovery_kits.mirror.replication.leg_health import POLL_INTERVAL_S, LegHealth
 from recovery_kits.mirror.replication.leg_policy import (
     AgreedStatus,
@@ -68,14 +66,13 @@ from recovery_kits.mirror.replication.leg_policy import (
     member_status,
     stall_timeout_ms,
 )
-from recovery_kits.mirror.replication.link import Link
+from recovery_kits.mirror.replication.link import Link, fail_leg
 from recovery_kits.mirror.replication.resync_progress import FULL, UNION, Extents, Progress, Resync
 from recovery_kits.mirror.replication.resync_queue import ResyncQueue, ResyncQueuedError
 from recovery_kits.mirror.replication.unsent import UnsentWrites
 from recovery_kits.mirror.spec import MirrorSpec
 
 _CONNECT_TIMEOUT_S = 5.0  # The timeout for each address of a target.
-_RETURN_POLL_MS = 1_000  # The interval at which a recorded target is probed, and the timeout of a probe.
 _HANDOVER_ATTEMPTS = 4
 _STEP_BACKOFF_MS = (500, 1_000, 2_000, 5_000, 10_000)  # The backoff after a failed step.
 # The backoff after a target stalled during a resync. Each such attempt blocks writes, but the resync must
@@ -108,7 +105,7 @@ class LegContext:
     clock_ms: Callable[[], Instant]
     log: Callable[[str], None]
     relays: RelayLauncher  # Opens the connections that use TLS or async mode.
-    recording: Recording | None = None  # Without it, every absence and new connection costs a bitmap resync.
+    leftover: LeftoverRecording
     are_all_responsive: Callable[[], bool] = lambda: True  # See `LegController.is_responsive`.
     is_forced: Callable[[], bool] = lambda: False  # See `Generations.is_forced`.
     remove_stray_disks: Callable[[], Awaitable[None]] = _do_nothing  # See `StrayDisks.remove`.
@@ -124,6 +121,7 @@ class LegController:
         self._attachment = Attachment(context.spec, node, context.log)
         self._is_adding = False  # The leg may be a member that this controller has not recorded yet.
         self._is_foreign = False  # The leg is a member that no agent has recorded.
+        self._is_recorded = False  # The leg is part of a leftover recording, and may lead to a recorder.
         self._has_lost_bitmap = False  # md may have overwritten the only record of the leg's own writes.
         self.paused = False  # An operator has paused replication to this target.
         self.must_reattach = False  # The leg must be detached and attached again.
@@ -149,7 +147,6 @@ class LegController:
         self._unused_seeds = dict[int, asyncio.Future[bytes]]()  # By disk size, until md gets the leg.
         self._handover_attempts_left = 0
         self._return_schedule = ReturnSchedule()
-        self._copy_start = (Instant(0), 0)  # When this agent started a copier, and the bytes left then.
         self._denied_at: Instant | None = None  # When SELinux last broke the connection.
 
     def adopt_device(self) -> None:
@@ -169,26 +166,11 @@ class LegController:
         """
         previous, self._going_down = self._going_down, self._context.in_sync_set.is_going_down(self.node)
         is_attached = self.link.index is not None and self.member is not MemberStatus.ABSENT
-        if self._going_down is not previous and is_attached:
+        if self._going_down is not previous and is_attached and not self._is_recorded:
             try:
                 await self.link.apply_timeouts(going_down=self._going_down)
             except NbdError as error:
                 self._context.log(f"{self.node}: {error}")
-
-    @property
-    def _record(self) -> BlockRecord | None:
-        recording = self._context.recording
-        return recording.record if recording is not None and recording.node == self.node else None
-
-    @property
-    def _recording(self) -> Recording:
-        assert self._context.recording is not None
-        return self._context.recording
-
-    @property
-    def is_recorded(self) -> bool:
-        """Return whether the leg's device leads to a recorder instead of the target."""
-        return self._record is not None and self._record.phase <= Phase.RECORDING
 
     def update(self, state: ArrayState) -> None:
         """Update the leg's status, health and resync progress from md's `state` and the I/O counters."""
@@ -198,17 +180,12 @@ class LegController:
         self._array_state = state
         if self.in_sync is None and md_member is not None:
             self._adopt_member(md_member)
-        if self.is_recorded:  # The kernel's timeouts watch the recorder.
-            self.member, self.in_sync = MemberStatus.ABSENT, False
-            return
-        if self._record is not None:  # md's view changes briefly; `Recording.find_problem` detects failures.
-            status = MemberStatus.COPYING
-        else:
-            status = self._check_attachment(md_member, status)
+        self._is_recorded = self._context.leftover.is_recorded(md_member)
+        status = MemberStatus.FAULTY if self._is_recorded else self._check_attachment(md_member, status)
         if self.in_sync is None:
             self.in_sync = status is MemberStatus.IN_SYNC and self._context.in_sync_set.is_listed(self.node)
         self.member = self._lag.update(status, now, in_sync=self.in_sync)
-        if self._context.recording is not None and self.link.is_replacing:
+        if self.link.is_replacing:
             return
         relay_failed = self.link.dead or self._lag.is_relay_hung
         if relay_failed and self.member is not MemberStatus.ABSENT and self._lag.may_have_unsent:
@@ -221,7 +198,7 @@ class LegController:
     def _adopt_member(self, member: MemberState) -> None:
         """Evaluate the member that was in the array when this controller started."""
         is_listed = member.in_sync and self._context.in_sync_set.is_listed(self.node)
-        if is_listed or self._record is not None:
+        if is_listed:
             self._attachment.record(member)
         elif not self._attachment.matches(member) and self.node in self._context.spec.peers:
             # An agent makes every target write-mostly, so this leg is a former source. An earlier release
@@ -274,18 +251,13 @@ class LegController:
 
     async def step(self) -> bool:
         """Execute the next step that the policy chooses for this leg, and return whether anything changed."""
-        if self._record is not None and (reason := self._find_reason_to_end_recording()):
-            return await self._run_step(partial(self._detach, reason))
-        if self.is_recorded:
-            return await self._poll_recorded_target()
         await self._track_shutdown()
         return await self._execute(decide(self._facts(), self._health.dead_after_ms))
 
     async def _execute(self, step: LegStep) -> bool:
         match step:
             case LegStep.REST:
-                planned = await self._choose_planned_step()
-                return planned is not None and await self._run_step(planned)
+                return await self._is_handover_due() and await self._run_step(self._hand_over)
             case LegStep.EXCLUDE:
                 return self._set_in_sync(in_sync=False)
             case LegStep.INCLUDE:
@@ -295,7 +267,7 @@ class LegController:
             case LegStep.DETACH:
                 if self.member is MemberStatus.COPYING and self._health.stalled_ms:
                     self._resync_backoff.record_failure(self._context.clock_ms())
-                detached = await self._run_step(self._record_or_detach)
+                detached = await self._run_step(self._detach)
                 if detached and self._health.too_slow_ms:
                     self._delay_slow_leg()
                 return detached
@@ -303,100 +275,21 @@ class LegController:
                 self._health.too_slow_ms = 0
                 return await self._run_step(self._attach)
 
-    async def _choose_planned_step(self) -> Callable[[], Awaitable[None]] | None:
-        """Return the work that a responsive leg has waiting, if any."""
+    async def _is_handover_due(self) -> bool:
+        """Return whether the working connection of the leg should be replaced now."""
         now = self._context.clock_ms()
-        if self._context.recording is None or self._health.stalled_ms or not self._step_backoff.may_try(now):
-            return None
-        if (record := self._record) is not None:
-            if record.phase is Phase.COMPLETE:
-                return self._complete_catch_up
-            return self._start_copier if self._recording.needs_copier else None
+        if self._health.stalled_ms or not self._step_backoff.may_try(now):
+            return False
         state = self._array_state
         if not self.in_sync or state is None or state.degraded or state.sync_action != IDLE:
-            return None
+            return False
         is_due = self.needs_new_connection or (
             self._can_hand_over()
             and await self._return_schedule.is_due(
                 self.link, now, timeout_s=self._health.dead_after_ms / 4_000
             )
         )
-        return self._hand_over if is_due and self._context.are_all_responsive() else None
-
-    def _find_reason_to_end_recording(self) -> str:
-        assert self._array_state is not None
-        if not self._context.spec.fast_resync:
-            return "`fast_resync` was turned off"
-        if self.is_recorded and self.must_reattach:
-            return "the leg must be attached again"
-        return self._recording.find_problem(self._array_state)
-
-    async def _record_or_detach(self) -> None:
-        """Let writes continue without the excluded target, and record them if the target has failed."""
-        recording, state = self._context.recording, self._array_state
-        has_failed = self.member is MemberStatus.IN_SYNC and (self.link.dead or self._health.stalled_ms > 0)
-        is_wanted = has_failed and not (self.paused or self.full_resync_requested or self._health.too_slow_ms)
-        others = map(self._context.in_sync_set.agreed_status, self._context.spec.peers.keys() - {self.node})
-        is_wanted = is_wanted and all(status is AgreedStatus.YES for status in others)
-        is_wanted = is_wanted and not self._context.add_lock.locked()  # Its holder may thaw the array.
-        if recording is None or state is None or not is_wanted or not recording.can_start(state):
-            await self._detach()
-            return
-        try:
-            await recording.start(self.link, state)
-        except _STEP_ERRORS as error:
-            self._context.log(f"{self.node}: cannot record the missed blocks: {str(error) or 'timed out'}")
-            await self._detach("the recorder did not start")
-        else:
-            self.must_reattach = self.full_resync_requested
-            self._context.log(
-                f"{self.node}: the replica no longer receives writes; recording the missed blocks"
-            )
-
-    async def _poll_recorded_target(self) -> bool:
-        facts = self._facts()
-        if self.paused or not facts.may_try or facts.agreed_status is not AgreedStatus.NO:
-            return False
-        if await self.link.is_reachable(timeout_s=_RETURN_POLL_MS / 1_000):
-            return await self._run_step(self._catch_up)
-        self.last_error = f"the disk server on port {self._context.spec.port} does not respond"
-        self._step_backoff.defer(later(self._context.clock_ms(), _RETURN_POLL_MS))
-        return False
-
-    async def _catch_up(self) -> None:
-        """Replace the recorder with the returned target, or end the recording if it does not apply."""
-        self.link.async_directory = self._lag.create_relay_directory()
-        async with await self.link.open(timeout_s=_CONNECT_TIMEOUT_S) as session:
-            local, remote = await self._read_local_leg(), await read_leg(session.read)
-            obstacle = describe_restored_target(local, remote, session.description)
-            obstacle = obstacle or self._recording.find_obstacle(local, remote)
-            if session.sector_bytes is None or not self.link.can_continue_with(session):
-                obstacle = "the target has another kind of disk server"
-            if not obstacle:
-                await self._probe(session)
-                self.link.dead = False
-                self._health = LegHealth(self._context.spec, self._context.local_latency_ms)
-                await self._run_with_stall_timeout(self._recording.switch(self.link, session, local))
-                return
-        await self._detach(obstacle)
-
-    async def _start_copier(self) -> None:
-        assert self._record is not None
-        now, size_bytes = self._copy_start = self._context.clock_ms(), self._record.missing_bytes
-        self.progress = Progress(UNION, Extents(size_bytes), now)
-        self._context.log(f"{self.node}: copying the {size_bytes} bytes that the replica has missed")
-        try:
-            await self._run_with_stall_timeout(self._recording.start_copier())
-        except _STEP_ERRORS:
-            self.must_reattach = True
-            raise
-
-    async def _complete_catch_up(self) -> None:
-        async def complete() -> None:
-            async with asyncio.timeout(_ADD_TIMEOUT_S), self._context.add_lock:
-                await self._recording.complete()
-
-        await self._run_with_stall_timeout(complete())
+        return is_due and self._context.are_all_responsive()
 
     @property
     def needs_new_connection(self) -> bool:
@@ -412,22 +305,18 @@ class LegController:
 
     def _can_hand_over(self) -> bool:
         has_same_mode = self._lag.may_have_unsent == (self._context.spec.mode == "async")
-        recording, state = self._context.recording, self._array_state
-        is_complete = state is not None and not state.degraded
-        can_hold = recording is not None and (recording.helpers.can_hold or self._is_wrapped)
-        return can_hold and has_same_mode and is_complete
+        is_complete = self._array_state is not None and not self._array_state.degraded
+        return self._is_wrapped and has_same_mode and is_complete
 
     @property
     def _is_wrapped(self) -> bool:
         return self._array_state is not None and self._array_state.is_wrapped
 
     async def _hand_over(self) -> None:
-        assert self._array_state is not None
-        handover = Handover(self.link, self._lag, self._recording.helpers, self._require_same_leg)
+        handover = Handover(self.link, self._lag, self._context.spec, self._require_same_leg)
         started_at = self._context.clock_ms()
-        hold = partial(self._context.array.wrappers.held, self.link.device) if self._is_wrapped else None
         try:
-            await handover.run(self._array_state.name, hold)
+            await handover.run(self._context.array.wrappers)
         except _STEP_ERRORS:
             if self.link.dead:
                 self._health.record_outage(started_at)
@@ -480,7 +369,7 @@ class LegController:
     def request_resync(self, *, full: bool) -> None:
         """Request that the leg is detached and attached again, with a full resync if `full` is set."""
         self.full_resync_requested, self._health.too_slow_ms = full, 0
-        self.must_reattach = self.member is not MemberStatus.ABSENT or (full and self.is_recorded)
+        self.must_reattach = self.member is not MemberStatus.ABSENT
         self.retry_now()
 
     def _facts(self) -> LegFacts:
@@ -505,14 +394,7 @@ class LegController:
         )
 
     def _track_resync(self, now: Instant, state: ArrayState) -> None:
-        if (record := self._record) is not None:
-            started_at, size_bytes = self._copy_start
-            if self.progress is not None and size_bytes and now > started_at:
-                copied_bytes = max(size_bytes - record.missing_bytes, 0)
-                self.progress.update(
-                    now, copied_bytes / size_bytes, 1_000 * copied_bytes // (now - started_at)
-                )
-        elif self.member is MemberStatus.COPYING:
+        if self.member is MemberStatus.COPYING:
             if self.progress is None:  # A previous agent started this resync; see `identify_running_resync`.
                 extents = Extents(state.size_bytes)
                 self.progress = Progress(FULL, extents, now, resumed=True, start_fraction=state.sync_fraction)
@@ -532,7 +414,7 @@ class LegController:
 
         Such a resync is reported as a full resync until the leg's superblock shows that it is bitmap-based.
         """
-        if (assumed := self.progress) is None or not assumed.resumed or self._record is not None:
+        if (assumed := self.progress) is None or not assumed.resumed:
             return
         try:
             leg, local = await self._context.array.read_member(self.link.device), await self._read_local_leg()
@@ -562,8 +444,7 @@ class LegController:
         try:
             await step()
         except _STEP_ERRORS as error:
-            name = (step.func if isinstance(step, partial) else step).__name__
-            reason = str(error) or f"the {name.strip('_').replace('_', ' ')} step timed out"
+            reason = str(error) or f"the {step.__name__.strip('_').replace('_', ' ')} step timed out"
             if reason != self.last_error:
                 self._context.log(f"{self.node}: {reason}")
             self.last_error, self.refused = reason, isinstance(error, LegRefusedError)
@@ -593,15 +474,15 @@ class LegController:
         self._health.record_reconnect()
         self._context.log(f"{self.node}: reconnected to the disk server at {self.link.address}")
 
-    async def _detach(self, reason: str = "") -> None:
+    async def _detach(self) -> None:
         """Fail the leg in md, disconnect its NBD device and remove the leg from the array.
 
         The disconnect fails the requests that wait for this leg, and md continues with the other legs.
         """
         array, device, self.progress = self._context.array, self.link.device, None
-        if self._record is None:
-            await fail_leg(array, self.link, device)
-        await self._end_recording(reason or f"{self.node} was detached")
+        if not self._is_recorded:  # `end` fails that leg, after it has killed the recorder.
+            await fail_leg(array, self.link)
+        await self._context.leftover.end()
         if self._has_lost_bitmap:
             await self._context.unsent.require_full_resync(self.node)
         await array.remove(device)
@@ -613,13 +494,9 @@ class LegController:
             f"{self.node}: the replica was detached from the mirror and no longer receives writes"
         )
 
-    async def _end_recording(self, reason: str) -> None:
-        if self._context.recording is not None:
-            await self._context.recording.end(reason)
-
     async def _attach(self) -> None:
         """Connect to the target, validate its leg, and add the leg to the array to be resynced."""
-        await self._end_recording(f"{self.node} is out of sync too")
+        await self._context.leftover.end()
         self.link.async_directory = self._lag.create_relay_directory()
         async with await self.link.open(timeout_s=_CONNECT_TIMEOUT_S) as session:
             local, remote = await self._read_local_leg(), await read_leg(session.read)
@@ -806,7 +683,7 @@ class LegController:
         return {
             "node": self.node,
             "state": self._state(),
-            "address": self.link.address if self.link.index is not None and not self.is_recorded else "",
+            "address": self.link.address if self.link.index is not None else "",
             "preferred_address": self.link.preferred_address,
             # The outage of a detached leg continues, but no write waits for it.
             "stalled_ms": 0 if self.member is MemberStatus.ABSENT else self._health.stalled_ms,
@@ -814,7 +691,6 @@ class LegController:
             "slow_ms": self.slow_ms,
             "why": self._describe_trouble(),
             **(self._lag.details() if self.in_sync else {}),
-            **({"lag_bytes": self._record.missing_bytes} if self._record and self.is_recorded else {}),
             "last_resync": last,
             **copying,
         }
@@ -825,8 +701,6 @@ class LegController:
         return "; ".join(filter(None, (error, DENIAL_REASON if is_denied else "")))
 
     def _state(self) -> str:
-        if self._record is not None and self._record.phase is Phase.STARTING:
-            return "waiting"
         if self.member is MemberStatus.ABSENT:
             return self._absent_state()
         if self._health.stalled_ms or self.member is MemberStatus.FAULTY:

@@ -19,11 +19,12 @@ from pathlib import Path
 
 from agent.system.blocking import BlockingRunner
 from recovery_kits.linux import sockets
+from recovery_kits.mirror.md.array import Array
 from recovery_kits.mirror.md.leg import read_direct
 from recovery_kits.mirror.nbd import devices, selinux
 from recovery_kits.mirror.nbd.io_stats import IoCounters, read_io_counters
 from recovery_kits.mirror.nbd.negotiation import Session, greet, negotiate
-from recovery_kits.mirror.nbd.protocol import Flag, NbdError
+from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.nbd.wire import create_client_wire
 from recovery_kits.mirror.relay.launcher import RelayLauncher
 from recovery_kits.mirror.replication.unsent import UnsentWrites
@@ -34,6 +35,7 @@ _DEAD_CONNECTION_TIMEOUT_S = 24 * 3_600
 _DEAD_POLL_INTERVAL_S = 0.005
 _MIN_REQUEST_TIMEOUT_S = 1  # The kernel takes whole seconds.
 _PROBE_BYTES = 4_096
+_FAIL_WAIT_S = 0.05
 # At a disconnect, an async relay has this long to answer the remaining requests before it is killed.
 _RELAY_GRACE_S, _RELAY_POLL_INTERVAL_S = 0.5, 0.05
 _IN_SYNC_RELAY_GRACE_S = 5.0
@@ -77,8 +79,6 @@ class Link:
         # Whether every dead-link event since the device was connected has been received. If not, the
         # connection may be dead although `dead` is False.
         self.events_complete = False
-        # The file exists while the server is of this release. Like the connection, it outlives the agent.
-        self._current_marker = spec.runtime / ".links" / f"{spec.tag}@{node}"
 
     @property
     def device(self) -> str:
@@ -94,11 +94,6 @@ class Link:
     def preferred_address(self) -> str:
         """Return the target's address on the comm path that is configured for replication."""
         return self._addresses[self._spec.preferred_path]
-
-    @property
-    def has_current_server(self) -> bool:
-        """Return whether the connection is known to lead to a disk server of this release or a later one."""
-        return self._current_marker.exists()
 
     def find_device(self) -> None:
         """Look up the leg's NBD device by its identifier, and update `index` and `dead`. Raises NbdError."""
@@ -170,7 +165,7 @@ class Link:
         self.dead, self.events_complete = False, True
         if self.async_directory:
             await self.apply_timeouts()
-        self._record_server(is_current=session.sector_bytes is not None)
+        self._write_server_marker()
 
     async def reconnect(self, session: Session) -> None:
         """Replace the NBD device's dead connection with `session`, so that waiting requests continue.
@@ -191,13 +186,13 @@ class Link:
             except asyncio.CancelledError:
                 self.events_complete = False  # The kernel may not have taken the socket.
                 raise
-        self._record_server(is_current=session.sector_bytes is not None)
+        self._write_server_marker()
 
     async def apply_timeouts(self, *, going_down: bool = False) -> None:
         """Give the device the timeouts of a connection to the target. Raises NbdError.
 
         A target that is `going_down` gets the shortest request timeout. Its network may stop without closing
-        the connection, and a recorder receives an unanswered request only after that request has timed out.
+        the connection, which then counts as dead only after a request has timed out.
         """
         assert self.index is not None
         await devices.set_timeouts(
@@ -208,16 +203,6 @@ class Link:
             # An async relay delays replies on purpose, so the agent decides when its target has stalled.
             drops_connection=self._spec.mode == "sync",
         )
-
-    async def divert(self, sock: socket.socket) -> None:
-        """Replace the dead connection with a recorder's socket. Raises NbdError.
-
-        If the recorder dies or hangs, the kernel soon fails the leg, even if no agent is running.
-        """
-        assert self.index is not None
-        await self._set_strict_timeouts(dead_connection_s=request_timeout_s(self._spec))
-        sock.setblocking(True)
-        await devices.reconfigure(self.index, sock, identifier=self._identifier)
 
     @contextmanager
     def replacing(self) -> Iterator[None]:
@@ -236,12 +221,6 @@ class Link:
         while not self.dead:  # noqa: ASYNC110 (`Source` sets a plain attribute)
             await asyncio.sleep(_DEAD_POLL_INTERVAL_S)
 
-    def can_continue_with(self, session: Session) -> bool:
-        """Return whether the existing device sends the flushes that the server of `session` needs."""
-        return self.index is not None and (
-            Flag.FLUSH not in session.flags or devices.sends_flushes(self.index)
-        )
-
     async def replace(self, session: Session) -> None:
         """Continue with `session` after a planned end of the connection, and adopt the disk's size.
 
@@ -249,19 +228,15 @@ class Link:
         """
         assert self.index is not None
         # `devices.reconfigure` needs a request timeout to detect that the kernel has taken the socket.
-        await self._set_strict_timeouts(dead_connection_s=_DEAD_CONNECTION_TIMEOUT_S)
-        await self.reconnect(session)
-        await self.apply_timeouts()
-        await devices.grow(self.index, session.size_bytes, identifier=self._identifier)
-
-    async def _set_strict_timeouts(self, *, dead_connection_s: int) -> None:
-        assert self.index is not None
         await devices.set_timeouts(
             self.index,
             identifier=self._identifier,
             request_s=request_timeout_s(self._spec),
-            dead_connection_s=dead_connection_s,
+            dead_connection_s=_DEAD_CONNECTION_TIMEOUT_S,
         )
+        await self.reconnect(session)
+        await self.apply_timeouts()
+        await devices.grow(self.index, session.size_bytes, identifier=self._identifier)
 
     async def disconnect(self, *, in_sync: bool = False) -> None:
         """Disconnect the leg's NBD device, if there is one. Its waiting requests fail.
@@ -281,7 +256,6 @@ class Link:
                 await disconnecting
             finally:
                 disconnecting.cancel()
-        self._record_server(is_current=False)
 
     async def _kill_blocking_relay(self) -> None:
         """Kill the async relay if it leaves requests unanswered. Any other relay may deliver its backlog."""
@@ -319,18 +293,12 @@ class Link:
         """Return the current I/O counters of the leg's NBD device."""
         return read_io_counters(self.device)
 
-    def _record_server(self, *, is_current: bool) -> None:
-        """Record in a marker file whether the target's disk server is of this release or a later one.
-
-        Errors are ignored so that replication continues. A missing marker only makes some operator commands
-        refuse.
-        """
+    def _write_server_marker(self) -> None:
+        """Create the file without which release 0.7.0 refuses to replace the bitmap after a downgrade."""
+        marker = self._spec.runtime / ".links" / f"{self._spec.tag}@{self.node}"
         with suppress(OSError):
-            if is_current:
-                self._current_marker.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-                self._current_marker.touch()
-            else:
-                self._current_marker.unlink()
+            marker.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            marker.touch()
 
     async def _open(self, path_index: int, timeout_s: float) -> Session:
         self._path_index, self._repeats_address = path_index, False
@@ -385,3 +353,14 @@ class Link:
 
     def _detach_socket(self, session: Session) -> socket.socket:
         return session.detach(user_timeout_ms=self._user_timeout_ms)
+
+
+async def fail_leg(array: Array, link: Link) -> None:
+    """Fail a leg in md and disconnect it, so that its waiting requests continue with the other legs."""
+    failing = asyncio.ensure_future(array.fail(link.device))
+    try:
+        await asyncio.wait({failing}, timeout=_FAIL_WAIT_S)  # md may block until the pending requests fail.
+        await link.disconnect()
+        await failing
+    finally:
+        failing.cancel()

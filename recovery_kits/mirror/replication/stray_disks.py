@@ -68,8 +68,11 @@ class StrayDisks:
         return self._context.in_sync_set.agreed_status(node) is AgreedStatus.NO
 
     async def remove(self) -> None:
-        """Take the stray disks out of use. The caller holds `add_lock`. Raises the errors of `Recording`."""
-        array, recording = self._context.array, self._context.recording
+        """Take the stray disks out of use. The caller holds `add_lock`.
+
+        Raises OSError, NbdError and CommandFailed.
+        """
+        array = self._context.array
         if (state := await array.state()) is None:
             return
         for member in self.find(state):
@@ -84,8 +87,7 @@ class StrayDisks:
                 )
                 await array.fail(member.name)
             if member.name != self._disk_name:  # A failed local disk stays, and causes a failover.
-                if recording is not None:
-                    await recording.end(f"another program has added {member.name}")
+                await self._context.leftover.end()
                 await array.renew_bitmap()
                 await array.remove(member.name)
 

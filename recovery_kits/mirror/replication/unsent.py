@@ -182,13 +182,6 @@ class UnsentWrites:
         except OSError as error:
             self._log(f"{node}: cannot kill the relay that waits for this target: {error}")
 
-    async def stop_relay(self, node: str) -> None:
-        """Kill any async relay to `node`, and wait until its write record is final. Raises TimeoutError."""
-        async with asyncio.timeout(_KILL_TIMEOUT_S):
-            while node in self._nodes and self._is_relay_running(node):
-                await self.abandon(node)
-                await asyncio.sleep(_POLL_INTERVAL_S)
-
     def _is_relay_running(self, node: str) -> bool:
         name = self._nodes[node]
         try:

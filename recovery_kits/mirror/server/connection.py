@@ -17,7 +17,6 @@ from pathlib import Path
 
 from agent.system.atomic_file import replace_file
 from agent.system.memory import protect_from_memory_pressure
-from recovery_kits.mirror.nbd import protocol
 from recovery_kits.mirror.nbd.protocol import Flag
 from recovery_kits.mirror.server import handshake, identity
 from recovery_kits.mirror.server.direct_disk import DirectDisk
@@ -65,15 +64,13 @@ def _serve(sock: socket.socket, export: Export, option: Option | None) -> None:
         with suppress(OSError):  # Even without the TLS marker file, the listener requires TLS until it exits.
             replace_file(Path(export.note), b"")
     sock.settimeout(handshake.HANDSHAKE_TIMEOUT_S)
-    request = handshake.await_go(sock, export.name, option)
+    handshake.await_go(sock, export.name, option)
     try:
         disk = DirectDisk(export.device, MAX_REQUESTS)
     except OSError as error:
         handshake.refuse(sock, f"cannot open {export.device}: {error.strerror}")
         return
-    # A source that does not ask for INFO_REPLICA is of an earlier release. It probes a new connection with a
-    # flush, and it notices a stuck write only if no later request is acknowledged.
-    concurrent = export.mode == "sync" and protocol.INFO_REPLICA in request.info_types
+    concurrent = export.mode == "sync"
     handshake.accept(
         sock,
         size_bytes=disk.size_bytes,

@@ -76,14 +76,14 @@ class DirectDisk:
     of `sector_bytes`. A regular file is also accepted; the kernel then performs one operation at a time.
     """
 
-    def __init__(self, path: str, depth: int, flags: int = os.O_RDWR | os.O_DSYNC) -> None:
+    def __init__(self, path: str, depth: int) -> None:
         """Open the disk. Raises OSError."""
         machine = os.uname().machine
         if machine not in _SYSTEM_CALLS:
             raise OSError(errno.ENOSYS, f"asynchronous I/O is not supported on {machine}")
         io_setup, self._io_submit, self._io_getevents = _SYSTEM_CALLS[machine]
         direct = os.O_DIRECT if Path(path).is_block_device() else 0
-        self._descriptor = os.open(path, flags | os.O_CLOEXEC | direct)
+        self._descriptor = os.open(path, os.O_RDWR | os.O_DSYNC | os.O_CLOEXEC | direct)
         self.sector_bytes = _FILE_SECTOR_BYTES
         if direct:
             (self.sector_bytes,) = struct.unpack("=i", fcntl.ioctl(self._descriptor, _BLKSSZGET, bytes(4)))

@@ -30,13 +30,6 @@ class Option(NamedTuple):
     data: bytes
 
 
-class GoRequest(NamedTuple):
-    """The content of NBD_OPT_GO."""
-
-    name: bytes
-    info_types: tuple[int, ...]
-
-
 async def greet_client(wire: Wire, *, offers_tls: bool, requires_tls: Callable[[], bool]) -> Option | None:
     """Greet an NBD client, and read its options until it requests TLS or may continue in cleartext.
 
@@ -58,7 +51,7 @@ async def greet_client(wire: Wire, *, offers_tls: bool, requires_tls: Callable[[
     raise ConnectionError("the client did not start TLS, which this disk server requires")
 
 
-def await_go(sock: socket.socket, name: str, first: Option | None) -> GoRequest:
+def await_go(sock: socket.socket, name: str, first: Option | None) -> None:
     """Reject the client's options until it requests the export `name` with NBD_OPT_GO. Raises OSError.
 
     `first` is an option that has already been read from the socket, if there is one.
@@ -67,23 +60,23 @@ def await_go(sock: socket.socket, name: str, first: Option | None) -> GoRequest:
         option, first = first or _read_option(sock), None
         if option.number != protocol.OPTION_GO:
             sock.sendall(_reply(option.number, protocol.ERROR_UNSUPPORTED))
-        elif (request := parse_go(option.data)) is None:
+        elif (requested := parse_go(option.data)) is None:
             sock.sendall(_reply(option.number, protocol.ERROR_INVALID))
-        elif request.name != name.encode():
+        elif requested != name.encode():
             refuse(sock, "this port exports another mirror")
         else:
-            return request
+            return
     raise ConnectionError("the client did not request this server's export")
 
 
-def parse_go(data: bytes) -> GoRequest | None:
-    """Parse the data of NBD_OPT_GO. Return None if it is malformed."""
+def parse_go(data: bytes) -> bytes | None:
+    """Return the export's name from the data of NBD_OPT_GO, or None if the data is malformed."""
     try:
         (length,) = struct.unpack_from(">I", data)
         (count,) = struct.unpack_from(">H", data, 4 + length)
-        return GoRequest(data[4 : 4 + length], struct.unpack(f">{count}H", data[6 + length :]))
     except struct.error:
         return None
+    return data[4 : 4 + length] if len(data) == 6 + length + 2 * count else None
 
 
 def accept(sock: socket.socket, *, size_bytes: int, sector_bytes: int, flags: Flag, description: str) -> None:

@@ -105,8 +105,8 @@ class DiskServer:
     async def is_running(self) -> bool:
         """Return whether a disk server with exactly these settings is listening, and any client is a peer.
 
-        A server of an earlier release counts only while a client is connected, so that it is replaced as soon
-        as that does not interrupt replication.
+        A server of another installation, or one that runs nbdkit, counts only while a client is connected.
+        It is therefore replaced as soon as that does not interrupt replication.
         """
         processes = await self._processes()
         if any(process.client and not self.export.admits(process.client) for process in processes):
@@ -115,12 +115,6 @@ class DiskServer:
         return any(
             self._effective_export(process) in self._acceptable_exports and (connected or process.is_current)
             for process in processes
-        )
-
-    async def is_outdated(self) -> bool:
-        """Return whether the listener is of an earlier release."""
-        return any(
-            process.export_json is not None and not process.is_current for process in await self._processes()
         )
 
     async def idle_cleartext_turnover(self) -> int | None:

@@ -8,8 +8,8 @@ Invariants:
 - A process in the middle of an exec has no command line yet. It is inspected again, because it may belong to
   another export.
 
-Earlier releases serve each connection with nbdkit. Their servers keep running after an upgrade, so they are
-recognised as well.
+Releases 0.1.0 and 0.2.0 serve each connection with nbdkit. Such a server outlives every upgrade, and could
+write to a promoted disk, so it is recognised as well.
 """
 
 from __future__ import annotations

@@ -365,22 +365,12 @@ def test_leg_is_none_without_source_details() -> None:
     assert report.leg("db-02") is None
 
 
-RECONNECT = f"kage mirror pause {TAG} db-02, wait ten seconds, then kage mirror resume {TAG} db-02"
-
-
 def test_leg_on_another_comm_path_gets_a_remark(agent: FakeAgent, client: AgentClient) -> None:
     on_path, off_path = (source_details(**IN_SYNC, preferred_address=at) for at in ("10.0.6.4", "10.0.7.4"))
     assert fetch_remarks(agent, client, BOTH, db_01=on_path, db_02=target_details()) == []
     (remark,) = fetch_remarks(agent, client, BOTH, db_01=off_path, db_02=target_details())
     assert remark.startswith("replication to db-02 uses 10.0.6.4 instead of 10.0.7.4")
     assert remark.endswith(f"To force that, at the cost of a resync: kage mirror resync {TAG} db-02")
-
-
-def test_server_of_an_earlier_release_gets_a_remark(agent: FakeAgent, client: AgentClient) -> None:
-    outdated = kit_details(role="target", outdated_server=True)
-    assert fetch_remarks(agent, client, BOTH, db_01=source_details(**IN_SYNC), db_02=outdated) == [
-        f"db-02 runs the slower disk server of a release before 0.3.0. To replace it: {RECONNECT}"
-    ]
 
 
 @pytest.mark.parametrize("rest", [" has unrecognised content", ": its superblock is damaged"])

@@ -277,19 +277,17 @@ def test_status_suggests_rebuild_bitmap_only_for_much_too_small_chunks(chunk_kib
 @pytest.mark.parametrize(
     ("gib", "fields", "hint"),
     [
-        (8, {"can_record": True}, "set fast_resync = true"),
-        (7, {"can_record": True}, ""),
         (8, {}, ""),
-        (8, {"can_record": False}, ""),
-        (8, {"can_record": True, "fast_resync": True}, ""),
-        (8, {"can_record": False, "fast_resync": True}, "cannot record"),
-        (8, {"can_record": True, "bitmap": {"fine": False}}, "--kind fine"),
-        (8, {"fast_resync": True, "bitmap": {"fine": True, "wrapped": True}}, ""),
+        (8, {"bitmap": {"fine": False}}, "--kind fine"),
+        (7, {"bitmap": {"fine": False}}, ""),
+        (8, {"bitmap": {"fine": True, "wrapped": True}}, ""),
         (0, {"bitmap": {"fine": True}}, "needs a switchover"),
         (0, {"bitmap": {"fine": True, "wrapped": True, "why": "no brd"}}, "no brd"),
     ],
 )
-def test_status_mentions_fast_resync_after_large_resync(gib: int, fields: dict[str, bool], hint: str) -> None:
+def test_status_recommends_fine_bitmap_after_large_resync(
+    gib: int, fields: dict[str, bool], hint: str
+) -> None:
     leg = {"node": "db-02", **IN_SYNC, "last_resync": {"kind": "union", "bytes": gib << 30}}
     owner = kit_details(role="source", legs=[leg], **fields)
     found = mirror_report(BOTH, db_01=owner, db_02=target_details()).remarks

@@ -52,7 +52,7 @@ class FakeSession(Image):
 
     description = "sync "
 
-    def __init__(self, image: bytes, *, full: bool, size_bytes: int, sector_bytes: int | None) -> None:
+    def __init__(self, image: bytes, *, full: bool, size_bytes: int, sector_bytes: int) -> None:
         super().__init__(image)
         self.sector_bytes = sector_bytes
         self._full, self.size_bytes = full, size_bytes
@@ -116,11 +116,33 @@ class FakeUnsent:
             self.updates.append("settled")
 
 
+class FakeLeftover:
+    """A fake `LeftoverRecording`, which has a recording once `membership` is set. `end` adds to `actions`."""
+
+    def __init__(self, actions: list[str] | None = None) -> None:
+        self._actions = [] if actions is None else actions
+        self.membership: int | None = None
+        self.is_pending = False
+
+    def is_recorded(self, found: MemberState | None) -> bool:
+        return found is not None and found.membership == self.membership
+
+    async def end(self) -> None:
+        if self.is_pending:
+            self._actions.append("end recording")
+            self.is_pending = False
+
+    async def release_writes(self, _array: str) -> None:
+        pass
+
+
 class World:
     """A `LegController` under test. This object acts as both the controller's NBD link and its md array.
 
     `actions` lists the operations that the controller has performed on the link and the array.
     """
+
+    is_replacing = False
 
     def __init__(
         self, monkeypatch: pytest.MonkeyPatch, spec: MirrorSpec = SPEC, unsent: FakeUnsent | None = None
@@ -139,7 +161,7 @@ class World:
         # The target's disk as a new connection sees it, or None if connections are refused.
         self.image: bytes | None = None
         self.size_bytes = 1 << 30  # The size of the target's disk.
-        self.peer_sector_bytes: int | None = 512
+        self.peer_sector_bytes = 512
         self.local_leg = DiskLeg(number=0, device=DEVICES[0])
         self.index: int | None = 0
         self.dead, self.events_complete, self.address = False, True, "10.0.6.4"
@@ -151,6 +173,7 @@ class World:
         self.chunks: Chunks | None = None  # The chunks that were passed to the most recent `re_add`.
         self.marked = Chunks()  # The chunks that were passed to `mark_missing`.
         self.renewals = 0  # The number of times that the bitmap was replaced.
+        self.leftover = FakeLeftover(self.actions)
         context = LegContext(
             spec=spec,
             array=self,  # type: ignore[arg-type]
@@ -163,6 +186,7 @@ class World:
             log=self.log.append,
             local_latency_ms=lambda: self.disk_ms,
             relays=None,  # type: ignore[arg-type]
+            leftover=self.leftover,  # type: ignore[arg-type]
         )
         self.controller = LegController("db-02", context)
         monkeypatch.setattr(self.controller, "link", self)

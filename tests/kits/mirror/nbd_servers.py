@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Literal
 
 from recovery_kits.contract import Run
+from recovery_kits.mirror.nbd import protocol
 from recovery_kits.mirror.relay.handshake import RelayCredentials
 from recovery_kits.mirror.relay.launcher import RelayLauncher
 from recovery_kits.mirror.server.export import Export
@@ -32,6 +33,11 @@ def option_reply(kind: int, data: bytes = b"", *, length: int | None = None) -> 
 def export_info(size_bytes: int, flags: int = 0b1101) -> bytes:
     """Build the NBD_REP_INFO reply that states the size and flags of an export."""
     return option_reply(INFO, struct.pack(">HQH", 0, size_bytes, flags))
+
+
+def handshake_end() -> bytes:
+    """Build the last replies of a disk server to NBD_OPT_GO, which include INFO_REPLICA."""
+    return option_reply(INFO, protocol.REPLICA.pack(protocol.INFO_REPLICA, 512)) + option_reply(ACK)
 
 
 @contextmanager

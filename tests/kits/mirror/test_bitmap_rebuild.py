@@ -19,14 +19,11 @@ from tests.kits.mirror.kit_harness import RUNNING
 class FakeMirror:
     """A fake that acts as both the md array and the source role of a mirror with 64 KiB bitmap chunks."""
 
-    def __init__(
-        self, *, wanted_bytes: int = 4 * MIB, in_sync: bool = True, action: str = "idle", current: bool = True
-    ) -> None:
-        link = SimpleNamespace(has_current_server=current)
-        self.controllers = {"db-02": SimpleNamespace(node="db-02", in_sync=in_sync, link=link)}
+    def __init__(self, *, wanted_bytes: int = 4 * MIB, in_sync: bool = True, action: str = "idle") -> None:
+        self.controllers = {"db-02": SimpleNamespace(node="db-02", in_sync=in_sync)}
         self.bitmap_lock = asyncio.Lock()
         self.equalizer = SimpleNamespace(paused=nullcontext)
-        self.may_be_fine, self.bitmap_at_bytes = True, 8 * KIB
+        self.bitmap_at_bytes = 8 * KIB
         self.renewals: list[int] = []
         self._wanted_bytes, self._action = wanted_bytes, action
 
@@ -70,19 +67,10 @@ def test_conversion_replaces_bitmap_of_same_chunk_size_and_names_the_switchover(
     assert mirror.renewals == [64 * KIB] * 2
 
 
-def test_conversion_is_refused_while_a_node_runs_an_earlier_release() -> None:
-    mirror = FakeMirror()
-    mirror.may_be_fine = False
-    with pytest.raises(KitError, match="upgrade the other nodes first"):
-        mirror.rebuild(fine=True)
-    assert mirror.renewals == []
-
-
 @pytest.mark.parametrize(
     ("mirror", "reason"),
     [
         (FakeMirror(in_sync=False), "the replica on db-02 is not in sync"),
-        (FakeMirror(current=False), "release before 0.3.0.*upgrade db-02, run kage mirror pause m db-02"),
         (FakeMirror(action="check"), r"md is busy \(check\)"),
         (FakeMirror(wanted_bytes=16 * KIB), "set bitmap_chunk_kib to at least 32"),
     ],

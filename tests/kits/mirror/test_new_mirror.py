@@ -97,7 +97,6 @@ class Mirror:
             read_local=AsyncMock(side_effect=lambda: SimpleNamespace(blank_space=self.notes["/dev/sdx"])),
             are_all_responsive=lambda: self.leg.is_responsive,
             add_lock=asyncio.Lock(),
-            recording=None,
             clock_ms=count(step=1_000).__next__,
             log=lambda _line: None,
         )

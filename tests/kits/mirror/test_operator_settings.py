@@ -230,7 +230,7 @@ async def run_verify(world: World, monkeypatch: pytest.MonkeyPatch, **state: int
             "slow_disk_warning": "",
             "slow_targets_warning": "",
             "disk_stalled_ms": 0,
-            "end_recording": AsyncMock(),
+            "leftover": AsyncMock(),
             "mismatch_warning": "",
             "equalizer": SimpleNamespace(is_complete=True, percent=None),
         }

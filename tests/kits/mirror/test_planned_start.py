@@ -16,7 +16,7 @@ from recovery_kits.mirror.replication.leg_policy import MemberStatus
 from recovery_kits.mirror.source import Source
 from recovery_kits.testing import NoAws
 from tests.kits.fakes import ScriptedRunner
-from tests.kits.mirror.controller_harness import SPEC, FakeUnsent
+from tests.kits.mirror.controller_harness import SPEC, FakeLeftover, FakeUnsent
 from tests.kits.mirror.kit_harness import PROMOTION_STEPS, RUNNING, World
 from tests.kits.mirror.voters import Voters
 from tests.support.waiting import on_loop, until
@@ -120,6 +120,7 @@ def start_attaching(tmp_path, *legs):
         resync_limit=0,
         relays=None,
         unsent=FakeUnsent({}),
+        leftover=FakeLeftover(),
     )
     source.controllers = {leg.node: leg for leg in legs}
     return voters, asyncio.ensure_future(asyncio.wait_for(source.attach(source.controllers), 30))

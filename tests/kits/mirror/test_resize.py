@@ -42,10 +42,7 @@ Block size:               4096
 class FakeLegController:
     """A fake `LegController` whose leg reconnects immediately, or never if `returns` is false."""
 
-    def __init__(
-        self, node: str, *, in_sync: bool = True, returns: bool = True, current: bool = True
-    ) -> None:
-        self.link = SimpleNamespace(has_current_server=current)
+    def __init__(self, node: str, *, in_sync: bool = True, returns: bool = True) -> None:
         self.node, self.in_sync, self.must_reattach, self.last_error = node, in_sync, False, ""
         self.needs_new_connection = False
         self._returns, self.reconnects = returns, 0
@@ -68,7 +65,7 @@ class World:
         self.to_bytes = 2 * RUNNING.size_bytes
         self.local_bytes: int | None = None  # Set if the local disk is larger than the smallest disk.
         self.states = [replace(RUNNING, chunk_bytes=CHUNK_BYTES)]
-        self.filesystem_bytes, self.smallest_chunk_bytes = RUNNING.size_bytes, CHUNK_BYTES
+        self.filesystem_bytes = RUNNING.size_bytes
         self.actions: list[tuple[str | int, ...]] = []
         self.bitmap_lock = asyncio.Lock()
         self.equalizer = SimpleNamespace(paused=nullcontext)
@@ -113,8 +110,6 @@ class World:
         self.actions.append(("resync", offset_bytes))
         self._start_resync()
 
-    async def min_chunk_bytes(self, _size_bytes: int) -> int:
-        return self.smallest_chunk_bytes
 
     async def thaw(self) -> None:
         self.states = [RUNNING]
@@ -195,22 +190,6 @@ async def test_grow_fails_if_resync_stalls(monkeypatch: pytest.MonkeyPatch) -> N
     world.to_bytes, world.states = RUNNING.size_bytes, [replace(RUNNING, sync_action="resync")]
     with pytest.raises(KitError, match=r"has not advanced .*repeat the command"):
         await world.run_growth()
-
-
-@on_loop
-async def test_grow_never_replaces_bitmap_while_target_runs_older_release(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    world = World(monkeypatch, FakeLegController("db-02"), FakeLegController("db-03", current=False))
-    world.smallest_chunk_bytes = 2 * CHUNK_BYTES
-    with pytest.raises(
-        KitError, match=r"requires a new write-intent bitmap.*upgrade db-03, run kage mirror pause m db-03"
-    ):
-        await world.run_growth()
-    assert world.actions == []
-    world.smallest_chunk_bytes = CHUNK_BYTES
-    await world.run_growth()
-    assert world.actions[0] == ("grow", CHUNK_BYTES)
 
 
 @on_loop

@@ -15,8 +15,6 @@ from recovery_kits.contract import Tools
 from recovery_kits.linux import kernel
 from recovery_kits.mirror.nbd import selinux
 from recovery_kits.mirror.nbd.protocol import NbdError
-from recovery_kits.mirror.recording.launcher import HelperLauncher
-from recovery_kits.mirror.recording.program import COPIER, GUARD, RECORDER
 from recovery_kits.mirror.replication import link as link_module
 from recovery_kits.mirror.replication.denials import DENIAL_REASON, DenialLog
 from recovery_kits.mirror.replication.link import Link
@@ -134,15 +132,6 @@ async def test_only_the_socket_for_the_kernel_is_labelled(host, place, uses_rela
         assert host.labelled == [family]
 
 
-@pytest.mark.parametrize(("role", "labelled"), [(RECORDER, [socket.AF_UNIX]), (COPIER, []), (GUARD, [])])
-@on_loop
-async def test_recorder_is_the_only_helper_with_the_label(host, place, role, labelled):
-    helpers = HelperLauncher(replace(SPEC, runtime=place.runtime), AsyncMock(side_effect=InterruptedError))
-    with pytest.raises(InterruptedError):
-        await helpers.start(role, "md0")
-    assert host.labelled == labelled
-
-
 @on_loop
 async def test_denied_direct_connection_is_replaced_by_a_relay(host, place, monkeypatch):
     link = await start_target(place, requires_tls=lambda: False)
@@ -196,7 +185,9 @@ async def test_source_attributes_denial_to_the_leg_whose_connection_died(host):
     log, events = [], asyncio.Queue()
     tools = Tools(tag="m", node="db-01", run=ScriptedRunner(), aws=NoAws(), log=log.append)
     spec = replace(SPEC, peers={"db-02": ("127.0.0.2",), "db-03": ("127.0.0.3",)})
-    others = dict.fromkeys(("settings", "replica", "read_local", "relays", "unsent"), SimpleNamespace())
+    others = dict.fromkeys(
+        ("settings", "replica", "read_local", "relays", "unsent", "leftover"), SimpleNamespace()
+    )
     source = Source(
         spec, SimpleNamespace(state=AsyncMock(return_value=None)), tools, resync_limit=0, **others
     )

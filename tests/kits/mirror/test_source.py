@@ -23,7 +23,7 @@ from recovery_kits.mirror.replication.leg_policy import MemberStatus
 from recovery_kits.mirror.source import Source
 from recovery_kits.testing import NoAws
 from tests.kits.fakes import ScriptedRunner
-from tests.kits.mirror.controller_harness import SPEC, FakeUnsent
+from tests.kits.mirror.controller_harness import SPEC, FakeLeftover, FakeUnsent
 from tests.kits.mirror.kit_harness import RUNNING, member
 from tests.kits.mirror.voters import Voters
 from tests.support.waiting import on_loop, until
@@ -63,6 +63,7 @@ async def test_sysfs_timeout_is_logged_once_per_outage() -> None:
         resync_limit=0,
         relays=unused,
         unsent=unused,
+        leftover=unused,
     )  # type: ignore[arg-type]
     watching = asyncio.ensure_future(looking._poll_state(0.001))
     for times in (1, 2):
@@ -80,7 +81,7 @@ async def test_sysfs_timeout_is_logged_once_per_outage() -> None:
 async def test_long_stall_of_attached_leg_is_write_stall(status) -> None:
     conditions, array, unused = Mock(), FakeArray(), SimpleNamespace()
     tools = Tools(tag="m", node="db-01", run=ScriptedRunner(), aws=NoAws(), conditions=conditions)
-    others = dict.fromkeys(("settings", "replica", "read_local", "relays", "unsent"), unused)
+    others = dict.fromkeys(("settings", "replica", "read_local", "relays", "unsent", "leftover"), unused)
     mirror = Source(SPEC, array, tools, resync_limit=0, **others)
     leg, polling = mirror.controllers["db-02"], asyncio.ensure_future(mirror._poll_state(0.001))
     leg.member, leg._health.stalled_ms = status, 11_999
@@ -101,7 +102,9 @@ async def test_long_stall_of_attached_leg_is_write_stall(status) -> None:
 async def test_last_generation_delays_no_move_and_fails_no_stop(monkeypatch, stays_stopped):
     log = []
     tools = Tools(tag="m", node="db-01", run=ScriptedRunner(), aws=NoAws(), log=log.append)
-    others = dict.fromkeys(("settings", "replica", "read_local", "relays", "unsent"), SimpleNamespace())
+    others = dict.fromkeys(
+        ("settings", "replica", "read_local", "relays", "unsent", "leftover"), SimpleNamespace()
+    )
     array = FakeArray()
     array.hangs = False
     mirror = Source(SPEC, array, tools, resync_limit=0, **others)
@@ -179,6 +182,7 @@ async def test_leg_of_removed_node_is_detached_after_voters_agree(
         resync_limit=0,
         relays=None,
         unsent=FakeUnsent({}),
+        leftover=FakeLeftover(),
     )  # type: ignore[arg-type]
     attending = asyncio.ensure_future(alone.attend())
     await until(lambda: kernel.polls > 10)
@@ -187,3 +191,16 @@ async def test_leg_of_removed_node_is_detached_after_voters_agree(
     await until(lambda: "room for 1" in kernel.actions)
     assert kernel.actions == ["fail nbd0", "disconnect nbd0", "remove nbd0", "room for 1"]
     attending.cancel()
+
+
+@pytest.mark.parametrize("is_pending", [False, True])
+@on_loop
+async def test_array_with_a_leftover_recording_stays_frozen_and_keeps_its_extra_slot(is_pending):
+    array, leftover = AsyncMock(), FakeLeftover()
+    leftover.is_pending = is_pending
+    tools = Tools(tag="m", node="db-01", run=ScriptedRunner(), aws=NoAws())
+    others = dict.fromkeys(("settings", "replica", "read_local", "relays", "unsent"), SimpleNamespace())
+    mirror = Source(SPEC, array, tools, resync_limit=0, leftover=leftover, **others)
+    mirror.apply_resync_limit = AsyncMock()
+    await mirror._configure_array()
+    assert (array.thaw.called, array.set_raid_disks.called) == (not is_pending, not is_pending)

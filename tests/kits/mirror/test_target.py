@@ -41,7 +41,7 @@ class World:
         self.starts = 0
         # Successive results of the server's check for short-lived connections.
         self.short_connections: Iterator[int | None] | None = None
-        self.stuck = self.outdated = False
+        self.stuck = False
         self.log: list[str] = []
         self.inspections = 0
         self.error: OSError | None = None  # If set, reading the disk raises this error.
@@ -123,16 +123,12 @@ class FakeServer:
     async def is_running(self) -> bool:
         return self._world.served in self._acceptable
 
-    async def is_outdated(self) -> bool:
-        return self._world.outdated
-
     async def idle_cleartext_turnover(self) -> int | None:
         clear = self._world.served == self.export.without_optional_tls != self.export
         return next(self._world.short_connections) if clear and self._world.short_connections else None
 
     async def start(self) -> None:
         self._world.starts += 1
-        self._world.outdated = False
         self._world.served = self.export
 
     async def stop(self) -> None:
@@ -380,16 +376,6 @@ async def test_unreadable_tls_marker_raises_instead_of_allowing_plaintext(tmp_pa
     unknown = Encryption(tmp_path / "loop" / "m.tls", lambda: (bytes(32),), None)
     with pytest.raises(OSError, match="symbolic links"):
         await unknown.refresh()
-
-
-@on_loop
-async def test_server_of_an_earlier_release_is_reported_until_it_is_replaced(world: World) -> None:
-    world.served, world.outdated = world.target._server(SPEC.own_addresses).export, True
-    async with world.standing_by():
-        await until(lambda: world.target.has_outdated_server)
-        world.served = None
-        await until(lambda: world.starts == 1)
-        assert not world.target.has_outdated_server
 
 
 @on_loop

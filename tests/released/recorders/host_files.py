@@ -1,4 +1,4 @@
-"""Record a mirror's block record and a unit's start guard, which outlive an upgrade, in host_files.json."""
+"""Record a unit's start guard, which outlives an upgrade, in host_files.json."""
 
 from __future__ import annotations
 
@@ -8,23 +8,8 @@ import tempfile
 from pathlib import Path
 from unittest import mock
 
-from recovery_kits.mirror.recording.record import BlockRecord, Phase, Subject
 from recovery_kits.systemd import guard
 
-SUBJECT = Subject(
-    array="md127",
-    local="vda",
-    device="nbd0",
-    membership=3,
-    slot=1,
-    legs=2,
-    size_bytes=1 << 20,
-    data_offset_bytes=8_192,
-    chunk_bytes=1 << 18,
-    superblock="fc4e2ba9",
-    min_events=17,
-)
-EXTENTS = [(4_096, 8_192), (1 << 19, 4_096)]
 UNIT, JOB, MOUNT = "report.timer", "report.service", Path("/srv/reports")
 
 
@@ -34,9 +19,7 @@ def guard_directories(root: Path) -> dict[str, Path]:
 
 
 def write_files(root: Path) -> None:
-    """Write a block record, and the guard of a unit that this node owns and has released."""
-    writes = [(SUBJECT.data_offset_bytes + offset, length) for offset, length in EXTENTS]
-    BlockRecord.create(root / "record", SUBJECT, writes).enter(Phase.COPYING)
+    """Write the guard of a unit that this node owns and has released."""
     drop_ins = {name: guard._drop_in(UNIT, name, [MOUNT]) for name in (UNIT, JOB)}
     with mock.patch.multiple(guard, **guard_directories(root)):
         paths = {name: guard.UNITS / f"{name}.d" / guard._file_name(UNIT) for name in drop_ins}

@@ -206,8 +206,8 @@ class FakeMd(array.FineArray):
     """A `FineArray` whose mdadm commands and sysfs attributes act on a model, which writes to the legs."""
 
     def __init__(self, host, runtime):
-        self.log, self.version = [], 5
-        tools = SimpleNamespace(run=AsyncMock(), log=self.log.append, protocol_version=lambda: self.version)
+        self.log = []
+        tools = SimpleNamespace(run=AsyncMock(), log=self.log.append)
         spec = replace(SPEC, uuid=ARRAY, runtime=runtime)
         super().__init__(spec, tools, BlockingRunner("the disk", timeout_s=30))
         self._host, self.is_running = host, False

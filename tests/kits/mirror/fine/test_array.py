@@ -23,15 +23,14 @@ async def make_hot(md):
 
 
 @pytest.mark.parametrize(
-    ("is_blank", "version", "chunk_bytes", "is_fine"),
-    [(True, 5, None, True), (False, 5, None, False), (True, 4, None, False), (True, 5, 4 * MIB, False)],
-    ids=["new", "existing leg", "older node", "configured chunk size"],
+    ("is_blank", "chunk_bytes", "is_fine"),
+    [(True, None, True), (False, None, False), (True, 4 * MIB, False)],
+    ids=["new", "existing leg", "configured chunk size"],
 )
 @on_virtual_loop
-async def test_only_a_new_array_that_every_node_can_run_gets_a_fine_bitmap(
-    md, is_blank, version, chunk_bytes, is_fine
+async def test_only_a_new_array_without_a_configured_chunk_size_gets_a_fine_bitmap(
+    md, is_blank, chunk_bytes, is_fine
 ):
-    md.version = version
     if not is_blank:
         md.flush()
     await md.create(chunk_bytes=chunk_bytes)

@@ -18,6 +18,7 @@ from tests.kits.mirror.nbd_servers import (
     REFUSED_UNKNOWN,
     NbdSandbox,
     export_info,
+    handshake_end,
     option_reply,
     scripted_server,
 )
@@ -89,6 +90,11 @@ def test_detached_socket_is_at_message_boundary_with_linger_zero(place: NbdSandb
         while len(found) < 16 + 512:
             found += sock.recv(16 + 512 - len(found))
         assert found == struct.pack(">IIQ", 0x67446698, 0, 77) + (1).to_bytes(4, "big") * 128
+
+
+def test_server_without_the_guarantees_of_a_replica_is_refused() -> None:
+    with pytest.raises(NbdError, match="does not guarantee durable writes"):
+        asyncio.run(negotiation_with(GREETING + export_info(IMAGE_BYTES) + option_reply(ACK)))
 
 
 def test_server_refuses_unknown_export(place: NbdSandbox) -> None:
@@ -174,7 +180,7 @@ def test_negotiation_with_trickling_server_times_out() -> None:
 )
 def test_failed_read_closes_session(reply: bytes, reason: str) -> None:
     async def scenario() -> None:
-        with scripted_server(GREETING + export_info(4_096) + option_reply(ACK) + reply) as port:
+        with scripted_server(GREETING + export_info(4_096) + handshake_end() + reply) as port:
             session = await negotiate("127.0.0.1", port, "dir1", timeout_s=LONG_TIMEOUT_S)
             with pytest.raises(NbdError, match=reason):
                 await session.read(1_024, 512)
@@ -186,7 +192,7 @@ def test_failed_read_closes_session(reply: bytes, reason: str) -> None:
 
 def test_cancelled_read_closes_session() -> None:
     async def scenario() -> None:
-        with scripted_server(GREETING + export_info(4_096) + option_reply(ACK), then="silence") as port:
+        with scripted_server(GREETING + export_info(4_096) + handshake_end(), then="silence") as port:
             session = await negotiate("127.0.0.1", port, "dir1", timeout_s=LONG_TIMEOUT_S)
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(0.05):

@@ -31,8 +31,6 @@ class Disk:
     round_trip_s: float = 0.001
     # The start and end of an interval in which the disk completes nothing.
     pause_s: tuple[float, float] = (0, 0)
-    # Model nbdkit, the server of earlier releases: one request at a time, and only FUA makes writes durable.
-    released: bool = False
 
 
 @dataclass(frozen=True)
@@ -56,34 +54,26 @@ class Target:
         self._clock, self._disk = clock, disk
         self._free_s = self._done_s = 0.0
         self._replies, self._sent = deque[tuple[float, int, int]](), asyncio.Event()
-        self._cached_bytes = self.durable_bytes = 0
-        self.early_epochs = 0  # writes that were sent before the previous epoch was durable
-        self._sent_bytes = 0
+        self.durable_bytes = 0
 
     async def send(self, message: bytes) -> None:
         at = 0
         while at < len(message):
-            _, flags, command, cookie, offset, length = REQUEST.unpack_from(message, at)
+            _, _, command, cookie, _, length = REQUEST.unpack_from(message, at)
             at += REQUEST.size + length
-            self.early_epochs += bool(offset) and self.durable_bytes < self._sent_bytes
-            self._sent_bytes += length
-            self._execute(command, cookie, length, fua=bool(flags & FUA))
+            self._execute(command, cookie, length)
         self._sent.set()
 
-    def _execute(self, command: int, cookie: int, length: int, *, fua: bool) -> None:
-        disk, durable = self._disk, 0
-        self._cached_bytes += length
+    def _execute(self, command: int, cookie: int, length: int) -> None:
+        disk = self._disk
         if command == WRITE:
             start_s = max(self._free_s, self._clock.now_s + disk.round_trip_s / 2)
             start_s = disk.pause_s[1] if disk.pause_s[0] <= start_s < disk.pause_s[1] else start_s
             self._free_s = start_s + max(length / MB / disk.mb_per_s, 1 / disk.iops)
-            self._done_s = self._free_s
-            if fua or not disk.released:
-                self._done_s += disk.latency_s
-                durable, self._cached_bytes = self._cached_bytes, 0
-        if command == FLUSH or disk.released:
+            self._done_s = self._free_s + disk.latency_s
+        if command == FLUSH:
             self._free_s = self._done_s
-        self._replies.append((self._done_s + disk.round_trip_s / 2, cookie, durable))
+        self._replies.append((self._done_s + disk.round_trip_s / 2, cookie, length))
 
     async def read_exactly(self, _length: int) -> bytes:
         while not self._replies:
@@ -101,7 +91,7 @@ class Kernel:
 
     def __init__(self, clock: VirtualTime, target: Target, workloads: tuple[Workload, ...]) -> None:
         self._clock, self.target, self._workloads, self._current = clock, target, workloads, workloads[0]
-        self._sent_s, self._after_flush = 0.0, False
+        self._sent_s = 0.0
         self.acknowledged_bytes = self.max_lag_bytes = 0
         self.longest_wait_s = dict.fromkeys(workloads, 0.0)
 
@@ -114,9 +104,7 @@ class Kernel:
         if not (left := [workload for workload in self._workloads if self._sent_s < workload.until_s]):
             return REQUEST.pack(protocol.REQUEST_MAGIC, 0, DISCONNECT, 0, 0, 0)
         self._current = current = left[0]
-        # A nonzero offset marks the first write of an epoch.
-        offset, self._after_flush = int(self._after_flush), current.durable
-        return REQUEST.pack(protocol.REQUEST_MAGIC, current.durable, WRITE, 0, offset, current.size_bytes)
+        return REQUEST.pack(protocol.REQUEST_MAGIC, current.durable, WRITE, 0, 0, current.size_bytes)
 
     async def send(self, _reply: bytes) -> None:
         waits, current = self.longest_wait_s, self._current
@@ -136,9 +124,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
         kernel = Kernel(clock, target, workloads)
         monkeypatch.setattr(write_behind, "clock_ms", lambda: round(1_000 * clock.now_s))
         record = WriteRecord(tmp_path / "record", MB)
-        relay = write_behind.WriteBehind(
-            kernel, target, bound, pipelined=not disk.released, record=record, report=tmp_path / "report"
-        )
+        relay = write_behind.WriteBehind(kernel, target, bound, record=record, report=tmp_path / "report")
         with asyncio.Runner(loop_factory=clock.loop) as runner:
             assert runner.run(relay.run()) == ""
         assert target.durable_bytes == kernel.acknowledged_bytes
@@ -154,26 +140,12 @@ def test_commit_rate_is_limited_by_the_disk_and_not_by_the_round_trip(run: Run) 
     assert sustained > 700  # a synchronous mirror would commit 90 times a second
 
 
-def test_relay_enforces_barriers_for_server_of_earlier_release(run: Run) -> None:
-    kernel = run(Disk(round_trip_s=0.01, released=True), Workload(0.5), commits(3))
-    assert kernel.target.early_epochs == 0
-    assert max(kernel.longest_wait_s.values()) < DROP_AFTER_S
-
-
-def test_server_of_earlier_release_is_not_flushed_after_every_write(run: Run) -> None:
-    kernel = run(Disk(latency_s=0.01, released=True), Workload(3, 4_096))
-    assert kernel.acknowledged_bytes > 3 * 1_000 * 4_096
-
-
-@pytest.mark.parametrize("released", [False, True])
 @pytest.mark.parametrize(
     "bound", [DEFAULT, LagLimit(MB, 100), LagLimit(64 * MB, 100), LagLimit(256 * MB, 60_000)]
 )
 @pytest.mark.parametrize("mb_per_s", [2, 8, 30])
-def test_slow_target_throttles_resync_without_stalling_it(
-    run: Run, bound: LagLimit, mb_per_s: int, released: bool
-) -> None:
-    kernel = run(Disk(mb_per_s, released=released), copy := Workload(8), bound=bound)
+def test_slow_target_throttles_resync_without_stalling_it(run: Run, bound: LagLimit, mb_per_s: int) -> None:
+    kernel = run(Disk(mb_per_s), copy := Workload(8), bound=bound)
     assert kernel.longest_wait_s[copy] < DROP_AFTER_S
     assert kernel.acknowledged_bytes > 0.8 * 8 * mb_per_s * MB
 

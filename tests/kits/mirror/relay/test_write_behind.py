@@ -27,7 +27,7 @@ from recovery_kits.mirror.relay.backlog import (
     read_marked_regions,
 )
 from recovery_kits.mirror.relay.launcher import RelayLauncher
-from tests.kits.mirror.nbd_servers import ACK, GREETING, INFO, NbdSandbox, export_info, option_reply
+from tests.kits.mirror.nbd_servers import ACK, GREETING, INFO, NbdSandbox, export_info, handshake_end
 from tests.kits.mirror.relay.helpers import NODE_CREDENTIALS, relay_pids
 from tests.support.waiting import on_loop, until, wait_until
 
@@ -54,9 +54,8 @@ class Target:
 
 
 @contextmanager
-def target(*, released: bool = False) -> Iterator[Target]:
-    """Run a fake disk server for one client. With `released`, omit INFO_REPLICA as earlier releases do."""
-    replica = b"" if released else option_reply(INFO, protocol.REPLICA.pack(protocol.INFO_REPLICA, 512))
+def target() -> Iterator[Target]:
+    """Run a fake disk server for one client."""
 
     def exactly(client: socket.socket, length: int) -> bytes:
         data = client.recv(length, socket.MSG_WAITALL) if length else b""
@@ -75,7 +74,7 @@ def target(*, released: bool = False) -> Iterator[Target]:
                 exactly(client, 4)
                 _, _, length = struct.unpack(">8sII", exactly(client, 16))
                 exactly(client, length)
-                client.sendall(export_info(SIZE_BYTES) + replica + option_reply(ACK))
+                client.sendall(export_info(SIZE_BYTES) + handshake_end())
                 while True:
                     _, _, command, cookie, offset, length = _HEAD.unpack(exactly(client, _HEAD.size))
                     data = exactly(client, length if command == WRITE else 0)
@@ -237,9 +236,8 @@ def test_lag_time_bound_blocks_writes_but_not_flushes(place: NbdSandbox) -> None
         kernel.disconnect()
 
 
-@pytest.mark.parametrize("released", [False, True])
-def test_read_is_ordered_after_preceding_write(place: NbdSandbox, released: bool) -> None:
-    with target(released=released) as far, start_relay(place, far.port) as kernel:
+def test_read_is_ordered_after_preceding_write(place: NbdSandbox) -> None:
+    with target() as far, start_relay(place, far.port) as kernel:
         far.open.clear()
         kernel.execute(WRITE, 0, b"x" * 512)
         kernel.send_request(READ, 0, length=512)
@@ -322,7 +320,8 @@ def test_backlog_stays_bounded_and_record_exact_for_any_event_order(
             now += number
         elif what == "confirm":
             count = min(number, len(mine))
-            backlog.confirm(count)
+            for _ in range(count):
+                backlog.confirm()
             del mine[:count]
         elif backlog.has_room(length, now):
             backlog.accept(number << 16, length, now)

@@ -11,8 +11,8 @@ from recovery_kits.mirror.md.blank_space import BlankSpace, with_note
 from recovery_kits.mirror.md.generation import GenerationMark
 from recovery_kits.mirror.md.superblock import as_new_leg
 from tests.kits.mirror.controller_harness import SPEC, STEP_MS, healthy
+from tests.kits.mirror.handover_harness import DETACHED, HandoverWorld, with_mark
 from tests.kits.mirror.legs import DEVICES, MIB, DiskLeg
-from tests.kits.mirror.recording_harness import DETACHED, RecordingWorld, with_mark
 from tests.kits.mirror.virtual_loop import on_virtual_loop
 from tests.kits.mirror.voters import reporting_to_voters
 
@@ -23,7 +23,7 @@ BLANK = bytes(MIB)
 @pytest.fixture
 def world(monkeypatch):
     """Return a mirror whose target is not attached."""
-    world = RecordingWorld(monkeypatch, SPEC)
+    world = HandoverWorld(monkeypatch, SPEC)
     world.leg = world.index = None
     return world
 
@@ -134,7 +134,7 @@ async def test_slow_test_write_does_not_keep_out_a_target_that_was_never_dropped
 async def test_dropped_slow_target_returns_early_only_after_a_fast_test_write(
     monkeypatch, absence_ms, write_ms, actions
 ):
-    world = RecordingWorld(monkeypatch, replace(SPEC, drops_slow=True))
+    world = HandoverWorld(monkeypatch, replace(SPEC, drops_slow=True))
     async with healthy(world):
         for _ in range(60):
             world.answered, world.busy_ms = world.answered + 1, world.busy_ms + 4 * STEP_MS

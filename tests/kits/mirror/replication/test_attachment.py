@@ -9,21 +9,20 @@ import pytest
 
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.superblock import SUPERBLOCK_AT, SUPERBLOCK_BYTES, parse_superblock
-from recovery_kits.mirror.recording.record import Phase
 from recovery_kits.mirror.replication.attachment import Attachment
 from tests.kits.mirror.controller_harness import SPEC
+from tests.kits.mirror.handover_harness import DETACHED, HandoverWorld
 from tests.kits.mirror.kit_harness import member
 from tests.kits.mirror.legs import DiskLeg
-from tests.kits.mirror.recording_harness import DETACHED, RecordingWorld
 from tests.kits.mirror.virtual_loop import on_virtual_loop
 from tests.kits.mirror.voters import reporting_to_voters
 
 BOTH = {"db-01", "db-02"}
 BITMAP_RESYNC, FULL_RESYNC = ["connect", "re-add nbd0"], ["connect", "add nbd0"]
-OWN, FOREIGN = 7, 8  # These are numbers of memberships.
+OWN, FOREIGN, RECORDED = 7, 8, 9  # These are numbers of memberships.
 
 
-class NumberingWorld(RecordingWorld):
+class NumberingWorld(HandoverWorld):
     """A mirror in which the agent's additions have the membership `OWN`."""
 
     def _join(self, action):
@@ -37,7 +36,7 @@ def start_agent(monkeypatch, tmp_path):
     """Return a function that starts an agent on the same host, and takes the fields of md's member."""
 
     def start(leg=None, *, listed=False):
-        world = NumberingWorld(monkeypatch, replace(SPEC, runtime=tmp_path, fast_resync=True))
+        world = NumberingWorld(monkeypatch, replace(SPEC, runtime=tmp_path))
         world.leg, world.index = leg and {"slot": 1, "write_mostly": True, **leg}, leg and 0
         world.voters.agreed.append(frozenset(BOTH if listed else {"db-01"}))
         return world
@@ -136,12 +135,36 @@ async def test_restarted_agent_continues_its_own_resync_and_includes_the_replica
     assert world.voters.requested[-1] == BOTH
 
 
+@pytest.mark.parametrize("in_sync", [False, True], ids=["recovering", "trusted by md"])
+@pytest.mark.parametrize("listed", [False, True], ids=["excluded", "listed"])
 @on_virtual_loop
-async def test_leg_of_an_adopted_recording_is_not_attached_again(start_agent):
-    world = start_agent({"membership": FOREIGN})
-    world.recording.adopt(Phase.COMPLETE)
-    assert await run(world) == ["complete"]
-    assert world.voters.requested[-1] == BOTH
+async def test_leg_of_a_leftover_recording_is_never_in_sync_and_leaves_after_the_agreement(
+    start_agent, tmp_path, in_sync, listed
+):
+    recorded = member("nbd0", membership=RECORDED)  # The previous agent has added the leg itself.
+    Attachment(replace(SPEC, runtime=tmp_path), "db-02", print).record(recorded)
+    world = start_agent({"membership": RECORDED, "in_sync": in_sync}, listed=listed)
+    world.leftover.membership, world.leftover.is_pending = RECORDED, True
+    world.voters.open.clear()
+    assert await run(world) == []
+    world.voters.open.set()
+    assert await run(world, steps=4) == ["end recording", "remove nbd0", *BITMAP_RESYNC]
+    assert BOTH not in world.voters.requested
+
+
+@on_virtual_loop
+async def test_healthy_leg_stays_in_sync_while_another_leg_is_recorded(start_agent):
+    world = start_agent({"membership": OWN}, listed=True)
+    world.leftover.membership, world.leftover.is_pending = RECORDED, True
+    assert await run(world) == []
+    assert world.voters.requested == [BOTH]
+
+
+@on_virtual_loop
+async def test_leftover_recording_ends_before_any_leg_is_added(start_agent):
+    world = start_agent()
+    world.leftover.membership, world.leftover.is_pending = RECORDED, True
+    assert await run(world) == ["end recording", *BITMAP_RESYNC]
 
 
 @on_virtual_loop

@@ -89,7 +89,7 @@ async def test_write_that_target_never_receives_is_neither_confirmed_nor_reporte
     polling = asyncio.create_task(world.writer.poll())
     await until(lambda: any(world.sectors[REMOTE]))
     world.in_sync = False
-    world.is_delivered = True  # A recorder acknowledges every write.
+    world.is_delivered = True  # The relay of a later connection has no backlog.
     with pytest.raises(OSError, match="no longer in sync"):
         await polling
     assert world.offered is None

@@ -11,29 +11,29 @@ import pytest
 
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.relay.backlog import LagReport
-from recovery_kits.mirror.replication import handover
 from recovery_kits.mirror.replication.handover import ReturnSchedule
-from tests.kits.mirror.controller_harness import FakeUnsent, healthy
+from tests.kits.mirror.controller_harness import SPEC, FakeUnsent, healthy
+from tests.kits.mirror.handover_harness import DETACHED, HandoverWorld
 from tests.kits.mirror.legs import FAULTY, DiskLeg
-from tests.kits.mirror.recording_harness import DETACHED, FAST_SPEC, RecordingWorld
 from tests.kits.mirror.virtual_loop import on_virtual_loop
 from tests.kits.mirror.voters import reporting_to_voters
 
-REPLACED = ["hold array", "open", "replace"]
+REPLACED = ["hold nbd0", "open", "replace"]
 UNSENT = Chunks(((3, 4),))
 
 
 @pytest.fixture
 def world(monkeypatch):
-    return RecordingWorld(monkeypatch)
+    world = HandoverWorld(monkeypatch)
+    world.is_wrapped = True
+    return world
 
 
 @pytest.fixture
 def relayed(monkeypatch):
     """Return an async mirror whose relay has delivered everything."""
-    world = RecordingWorld(monkeypatch, replace(FAST_SPEC, mode="async"), FakeUnsent({"db-02": Chunks()}))
-    md = SimpleNamespace(read=lambda _attribute: world.state().state)
-    monkeypatch.setattr(handover, "MdControls", lambda _array: md)
+    world = HandoverWorld(monkeypatch, replace(SPEC, mode="async"), FakeUnsent({"db-02": Chunks()}))
+    world.is_wrapped = True
     return world
 
 
@@ -41,16 +41,14 @@ def relayed(monkeypatch):
     ("situation", "actions"),
     [
         ("healthy", REPLACED),
-        ("wrapped", ["hold nbd0", "open", "replace"]),
-        ("writes cannot be held", DETACHED),
+        ("no wrappers", DETACHED),
         ("relay of the previous mode", DETACHED),
         ("another leg is missing", DETACHED),
     ],
 )
 @on_virtual_loop
 async def test_leg_stays_in_sync_for_a_new_connection_if_its_writes_can_be_held(world, situation, actions):
-    world.is_wrapped = situation == "wrapped"
-    world.recording.can_hold = situation not in {"wrapped", "writes cannot be held"}
+    world.is_wrapped = situation != "no wrappers"
     world.unsent.nodes = {"db-02": Chunks()} if situation == "relay of the previous mode" else {}
     world.md = {"degraded": int(situation == "another leg is missing")}
     async with healthy(world):
@@ -92,9 +90,9 @@ async def test_failing_handover_is_retried_with_backoff_and_then_replaced_by_a_r
         world.controller.request_new_connection()
         await world.run_steps(1)
         assert not await world.controller.step()
-        assert (world.actions.count("hold array"), world.may_take_over) == (1, True)
+        assert (world.actions.count("hold nbd0"), world.may_take_over) == (1, True)
         await world.run_steps(25)
-        assert (world.actions.count("hold array"), world.actions[-3:]) == (4, DETACHED)
+        assert (world.actions.count("hold nbd0"), world.actions[-3:]) == (4, DETACHED)
 
 
 @on_virtual_loop
@@ -112,7 +110,7 @@ async def test_new_connection_to_a_diverged_disk_is_not_given_to_the_kernel(worl
         world.image = DiskLeg(roles=[FAULTY, 1]).image()
         world.controller.request_new_connection()
         await world.run_steps(3)
-        assert (world.actions, world.may_take_over) == (["hold array", "open", *DETACHED], False)
+        assert (world.actions, world.may_take_over) == (["hold nbd0", "open", *DETACHED], False)
 
 
 @on_virtual_loop
@@ -140,18 +138,17 @@ async def test_writes_are_not_held_for_a_target_that_lags_far_behind(relayed, la
         assert relayed.controller.has_long_backlog == (not actions)
 
 
-@pytest.mark.parametrize("pending", ["superblock", "request", "backlog"])
+@pytest.mark.parametrize("pending", ["request", "backlog"])
 @on_virtual_loop
 async def test_old_connection_is_kept_until_its_relay_has_delivered_everything(relayed, pending):
     async with healthy(relayed):
-        relayed.md = {"state": "active" if pending == "superblock" else "clean"}
         relayed.waiting = int(pending == "request")
         relayed.unsent.nodes["db-02"] = UNSENT if pending == "backlog" else Chunks()
         relayed.controller.request_new_connection()
         step = asyncio.create_task(relayed.controller.step())
         await asyncio.sleep(1)
-        assert relayed.actions == ["hold array"]
-        relayed.md, relayed.waiting, relayed.unsent.nodes["db-02"] = {}, 0, Chunks()
+        assert relayed.actions == ["hold nbd0"]
+        relayed.waiting, relayed.unsent.nodes["db-02"] = 0, Chunks()
         assert await step
         assert relayed.actions == REPLACED
 
@@ -163,10 +160,9 @@ async def test_write_that_the_old_relay_loses_after_the_hold_has_expired_is_resy
 
     relayed.wait_until_dead = wait_until_dead
     async with healthy(relayed):
-        relayed.recording.is_supported = False
         relayed.controller.request_new_connection()
         await relayed.run_steps(6)
-        assert relayed.actions == ["hold array", "open", *DETACHED, "connect", "re-add nbd0"]
+        assert relayed.actions == ["hold nbd0", "open", *DETACHED, "connect", "re-add nbd0"]
         assert UNSENT - relayed.chunks == Chunks()
 
 
@@ -179,22 +175,17 @@ async def test_leg_returns_to_its_comm_path_without_leaving_the_in_sync_set(worl
 
 
 @pytest.mark.parametrize(
-    ("address", "has_current_server", "down_at_s", "due_at_s"),
+    ("address", "down_at_s", "due_at_s"),
     [
-        ("10.0.6.4", True, (), []),
-        ("10.0.7.4", True, (), [20, 100, 720, 4_340]),
-        ("10.0.7.4", True, (20,), [50, 130, 750, 4_370]),
-        ("10.0.6.4", False, (), [20, 100, 720]),
+        ("10.0.6.4", (), []),
+        ("10.0.7.4", (), [20, 100, 720, 4_340]),
+        ("10.0.7.4", (20,), [50, 130, 750, 4_370]),
     ],
-    ids=["on its comm path", "on another path", "flapping path", "outdated server"],
+    ids=["on its comm path", "on another path", "flapping path"],
 )
 @on_virtual_loop
-async def test_return_needs_three_good_probes_and_becomes_rarer(
-    address, has_current_server, down_at_s, due_at_s
-):
-    link = SimpleNamespace(
-        address=address, preferred_address="10.0.6.4", has_current_server=has_current_server
-    )
+async def test_return_needs_three_good_probes_and_becomes_rarer(address, down_at_s, due_at_s):
+    link = SimpleNamespace(address=address, preferred_address="10.0.6.4")
     link.is_reachable = AsyncMock()
     schedule, found = ReturnSchedule(), []
     for now_s in range(0, 4_400, 5):

@@ -193,14 +193,13 @@ async def test_undersized_disk_is_refused_and_never_connected(world: World) -> N
     [
         (bytes(MIB), 4096, []),
         (bytes(MIB), 512, ["connect", "add nbd0"]),
-        (bytes(MIB), None, ["connect", "add nbd0"]),
         (DiskLeg(chunk=MIB).image(), 4096, ["connect", "add nbd0"]),
     ],
-    ids=["different", "equal", "older server", "existing leg"],
+    ids=["different", "equal", "existing leg"],
 )
 @on_loop
 async def test_blank_disk_is_refused_if_its_sector_size_differs(
-    world: World, image: bytes, peer_sector_bytes: int | None, done: list[str]
+    world: World, image: bytes, peer_sector_bytes: int, done: list[str]
 ) -> None:
     world.leg, world.index = None, None
     world.image, world.peer_sector_bytes = image, peer_sector_bytes

@@ -11,8 +11,8 @@ import pytest
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.relay.backlog import LagReport
 from tests.kits.mirror.controller_harness import SPEC, FakeUnsent, healthy
+from tests.kits.mirror.handover_harness import DETACHED, HandoverWorld
 from tests.kits.mirror.legs import MIB, DiskLeg
-from tests.kits.mirror.recording_harness import DETACHED, RecordingWorld
 from tests.kits.mirror.virtual_loop import on_virtual_loop
 from tests.kits.mirror.voters import reporting_to_voters
 
@@ -21,7 +21,7 @@ RECOVERING = {"slot": 1, "in_sync": False}
 
 @pytest.fixture
 def world(monkeypatch):
-    return RecordingWorld(monkeypatch, SPEC)
+    return HandoverWorld(monkeypatch, SPEC)
 
 
 @pytest.mark.parametrize(
@@ -76,7 +76,7 @@ async def test_acknowledged_write_is_durable_only_after_any_relay_has_delivered_
 ):
     unsent = FakeUnsent({"db-02": Chunks()} if has_relay else {})
     unsent.lag_report = sent_until and LagReport(at_ms=6_000, lag_bytes=4_096, lag_ms=6_000 - sent_until)
-    world = RecordingWorld(monkeypatch, replace(SPEC, mode=mode), unsent)
+    world = HandoverWorld(monkeypatch, replace(SPEC, mode=mode), unsent)
     await world.run_steps(1)
     assert world.controller.has_received(5_000) is has_received
 
@@ -88,7 +88,7 @@ async def test_acknowledged_write_is_durable_only_after_any_relay_has_delivered_
 )
 @on_virtual_loop
 async def test_restarted_agent_keeps_a_leg_unless_it_may_lack_writes(monkeypatch, mode, unsent, actions):
-    world = RecordingWorld(monkeypatch, replace(SPEC, mode=mode), FakeUnsent(unsent))
+    world = HandoverWorld(monkeypatch, replace(SPEC, mode=mode), FakeUnsent(unsent))
     world.image = None
     world.controller.adopt_device()
     async with reporting_to_voters(world.in_sync_set):
@@ -105,7 +105,6 @@ async def test_failed_or_hung_leg_is_shown_as_waiting_until_the_voters_agree(wor
         await world.run_steps(15)
         assert (world.controller.details()["state"], world.actions) == ("waiting", [])
         world.voters.open.set()
-        world.recording.is_supported = False
         await world.run_steps(2)
         assert world.actions == DETACHED
 
@@ -172,7 +171,7 @@ async def test_completed_resync_lets_the_next_target_start(world):
 
 @on_virtual_loop
 async def test_slow_leg_that_cannot_be_removed_shows_that_error(monkeypatch):
-    world = RecordingWorld(monkeypatch, replace(SPEC, drops_slow=True))
+    world = HandoverWorld(monkeypatch, replace(SPEC, drops_slow=True))
     world.remove = AsyncMock(side_effect=OSError(errno.EBUSY, "md still uses nbd0"))
     async with healthy(world):
         for _ in range(60):

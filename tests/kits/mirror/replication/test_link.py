@@ -14,7 +14,7 @@ import pytest
 from recovery_kits.linux.sockets import connected
 from recovery_kits.mirror.nbd import devices
 from recovery_kits.mirror.nbd.io_stats import IoCounters
-from recovery_kits.mirror.nbd.protocol import Flag, NbdError
+from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.replication.leg_health import LegHealth
 from recovery_kits.mirror.replication.link import Link, former_peers
 from tests.kits.mirror.controller_harness import SPEC
@@ -79,23 +79,13 @@ async def test_link_uses_the_replication_comm_path_and_falls_back_to_another(
         assert link.preferred_address == here.peers["db-02"][preferred]
 
 
-@pytest.mark.parametrize(("sector_bytes", "current"), [(512, True), (None, False)])
 @on_loop
-async def test_release_of_the_server_is_known_after_an_agent_restart_until_the_disconnect(
-    place: NbdSandbox,
-    monkeypatch: pytest.MonkeyPatch,
-    tmp_path: Path,
-    sector_bytes: int | None,
-    current: bool,
+async def test_connection_leaves_the_marker_that_release_0_7_reads_after_a_downgrade(
+    place: NbdSandbox, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(devices, "connect", AsyncMock(return_value=0))
-    monkeypatch.setattr(devices, "find", lambda _identifier: None)
-    here = replace(SPEC, runtime=tmp_path)
-    await Link(here, "db-02", place.relays()).connect(MagicMock(sector_bytes=sector_bytes))
-    restarted = Link(here, "db-02", place.relays())
-    assert restarted.has_current_server is current
-    await restarted.disconnect()
-    assert not restarted.has_current_server
+    await Link(replace(SPEC, runtime=tmp_path), "db-02", place.relays()).connect(MagicMock())
+    assert (tmp_path / ".links" / "m@db-02").exists()
 
 
 @on_loop
@@ -147,19 +137,6 @@ async def test_cancelled_reconnect_leaves_the_connection_in_doubt(
     with pytest.raises(asyncio.CancelledError):
         await link.reconnect(MagicMock())
     assert not link.events_complete
-
-
-@pytest.mark.parametrize(
-    ("server_flags", "sends_flushes", "can_continue"),
-    [(Flag.FLUSH, False, False), (Flag.FLUSH, True, True), (Flag(0), False, True), (Flag(0), True, True)],
-)
-def test_device_that_sends_no_flushes_does_not_continue_with_a_server_that_needs_them(
-    monkeypatch: pytest.MonkeyPatch, server_flags: Flag, sends_flushes: bool, can_continue: bool
-) -> None:
-    monkeypatch.setattr(devices, "sends_flushes", lambda _index: sends_flushes)
-    link = Link(SPEC, "db-02", MagicMock())
-    link.index = 0
-    assert link.can_continue_with(MagicMock(flags=server_flags)) is can_continue
 
 
 def link_with_fake_servers(

@@ -37,7 +37,9 @@ def start_source(tmp_path):
         in_sync_set.agreed_status = lambda node: AgreedStatus.YES if node in in_sync else AgreedStatus.NO
         array.state.return_value = state_with(*members)
         spec = replace(SPEC, runtime=tmp_path)
-        context = SimpleNamespace(spec=spec, array=array, in_sync_set=in_sync_set, recording=None, log=print)
+        context = SimpleNamespace(
+            spec=spec, array=array, in_sync_set=in_sync_set, leftover=AsyncMock(), log=print
+        )
         link = SimpleNamespace(device="nbd0" if TARGET in members else "")
         leg = SimpleNamespace(node="db-02", in_sync="db-02" in in_sync, link=link)
         disks = StrayDisks(context, lambda: [leg])

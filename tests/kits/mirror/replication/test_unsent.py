@@ -214,24 +214,3 @@ async def test_relay_from_before_a_reboot_is_not_awaited_and_its_writes_stay_unk
     shutil.rmtree(tmp_path / "run")
     assert await unsent.wait_until_drained("db-02")
     assert unsent.unsent_chunks("db-02", DATA_AT, CHUNK) is None
-
-
-@pytest.mark.parametrize(("relay", "kills"), [("none", 0), ("exited", 0), ("running", 3)])
-@on_virtual_loop
-async def test_stop_relay_returns_only_when_no_relay_can_change_the_record(
-    unsent: UnsentWrites, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, relay: str, kills: int
-) -> None:
-    def kill_relays(directory: Path) -> None:
-        killed.append(directory)
-        if len(killed) == 3:  # The relay is slow to exit.
-            fcntl.flock(record, fcntl.LOCK_UN)
-
-    killed = list[Path]()
-    monkeypatch.setattr("recovery_kits.mirror.replication.unsent.kill_relays", kill_relays)
-    await unsent.load(LEG)
-    directory = tmp_path if relay == "none" else await register_relay(unsent, DATA_AT)
-    with (directory / "record").open("ab") as record:
-        if relay == "running":
-            fcntl.flock(record, fcntl.LOCK_EX)
-        await unsent.stop_relay("db-02")
-    assert killed == [directory.parent] * kills

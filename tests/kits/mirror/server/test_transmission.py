@@ -307,6 +307,6 @@ def test_overlapping_unaligned_requests_take_effect_in_arrival_order(
 def test_go_option_parses_exactly_when_it_is_complete(name: bytes, infos: list[int], cut: int) -> None:
     numbers = b"".join(number.to_bytes(2, "big") for number in (len(infos), *infos))
     data = len(name).to_bytes(4, "big") + name + numbers
-    assert parse_go(data) == (name, tuple(infos))
+    assert parse_go(data) == name
     assert parse_go(data[:-cut]) is None
     assert parse_go(data + bytes(cut)) is None

@@ -1,19 +1,16 @@
-"""Extends the controller's harness with a fake recording, planned reconnections and a writable target."""
+"""Extends the controller's harness with planned reconnections and a writable target."""
 
 from __future__ import annotations
 
 import asyncio
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import replace
-from types import SimpleNamespace
 
 from recovery_kits.mirror.md.generation import MARK_AT, encode_mark
-from recovery_kits.mirror.recording.record import Phase
 from recovery_kits.mirror.replication.leg_policy import AgreedStatus
 from tests.kits.mirror.controller_harness import SPEC, FakeSession, World
-from tests.kits.mirror.legs import MIB, DiskLeg
+from tests.kits.mirror.legs import DiskLeg
 
-FAST_SPEC = replace(SPEC, fast_resync=True)
 DETACHED = ["fail nbd0", "disconnect", "remove nbd0"]
 
 
@@ -47,74 +44,19 @@ class WritableSession(FakeSession):
         pass
 
 
-class FakeRecording:
-    """A fake `Recording`, which is also its own `HelperLauncher`. It adds its operations to `actions`."""
+class HandoverWorld(World):
+    """A `World` whose mirror can replace a working connection."""
 
-    node = record = None
-    problem = obstacle = end_reason = ""
-    is_supported = can_hold = True
-    needs_copier = False
-    limit_s = 2.0
-
-    def __init__(self, world):
-        self._world, self.helpers = world, self
-
-    def adopt(self, phase):
-        self.node, self.record = "db-02", SimpleNamespace(phase=phase, missing_bytes=8 * MIB)
-        self.needs_copier = phase is Phase.COPYING
-
-    def can_start(self, _state):
-        return self.is_supported and self.record is None
-
-    def find_problem(self, _state):
-        return self.problem
-
-    def find_obstacle(self, _local, _remote):
-        return self.obstacle
-
-    async def start(self, _link, _state):
-        self._world.actions.append("record")
-        self._world.waiting = 0
-        self.adopt(Phase.RECORDING)
-
-    async def switch(self, _link, _session, _local):
-        self._world.actions.append("switch")
-        self.adopt(Phase.COPYING)
-
-    async def start_copier(self):
-        self._world.actions.append("copy")
-        self.needs_copier = False
-
-    async def complete(self):
-        self._world.actions.append("complete")
-        self.node = self.record = None
-
-    async def end(self, reason):
-        if self.record is not None:
-            self._world.actions.append("end recording")
-            self.node = self.record = None
-            self.end_reason = reason
-
-    @asynccontextmanager
-    async def writes_held(self, _array):
-        self._world.actions.append("hold array")
-        yield
-
-
-class RecordingWorld(World):
-    """A `World` whose mirror can record missed blocks and replace a working connection."""
-
-    is_replacing = is_forced = is_wrapped = False
-    has_current_server = sends_flushes = are_others_responsive = True
+    is_forced = is_wrapped = False
+    are_others_responsive = True
     probes = write_ms = 0  # the number of greetings that were requested, and the duration of a test write
 
-    def __init__(self, monkeypatch, spec=FAST_SPEC, unsent=None):
+    def __init__(self, monkeypatch, spec=SPEC, unsent=None):
         super().__init__(monkeypatch, spec, unsent)
-        self.image, self.recording, self.wrappers = DiskLeg().image(), FakeRecording(self), self
+        self.image, self.wrappers = DiskLeg().image(), self
         self.md = {}  # the fields of `ArrayState` that differ from those of an idle array
         self.context = self.controller._context = replace(
             self.controller._context,
-            recording=self.recording,
             are_all_responsive=lambda: self.are_others_responsive and self.controller.is_responsive,
             is_forced=lambda: self.is_forced,
         )
@@ -143,9 +85,6 @@ class RecordingWorld(World):
         self.probes += 1
         return self.image is not None
 
-    def can_continue_with(self, _session):
-        return self.sends_flushes
-
     @contextmanager
     def replacing(self):
         self.is_replacing = True
@@ -153,6 +92,9 @@ class RecordingWorld(World):
             yield
         finally:
             self.is_replacing = False
+
+    def without_hot_pages(self, _running, returning):
+        return returning
 
     async def wait_until_dead(self):
         await asyncio.sleep(0)
