@@ -100,11 +100,11 @@ class AgentClient:
         return with_verdicts(self._get("/v1/status", StatusReport))
 
     def health(self) -> HealthReport:
-        """Return the cluster's health state. Raise `NotOffered` if the agent is too old."""
+        """Return the cluster's health state."""
         return self._get("/v1/health", HealthReport)
 
     def evidence(self) -> Evidence:
-        """Return the health state's inputs from other nodes. Raise `NotOffered` if the agent is too old."""
+        """Return the health state's inputs from other nodes."""
         return self._get("/v1/evidence", EvidenceReport).evidence
 
     def events(self, limit: int, after: int = 0) -> list[EventView]:
@@ -119,28 +119,21 @@ class AgentClient:
         return self._get(f"/v1/timelines?limit={limit}", list[TimelineReport])
 
     def history(self, wanted: HistoryQuery) -> HistoryReport:
-        """Return the events of all nodes that match the query. Raise `NotOffered` if the agent is too old."""
+        """Return the events of all nodes that match the query."""
         return self._get(f"/v1/history/events?{_query_string(wanted)}", HistoryReport)
 
     def all_timelines(self, wanted: HistoryQuery) -> TimelinesReport:
-        """Return the takeover timelines of all nodes that match the query.
-
-        Raise `NotOffered` if the agent is too old.
-        """
+        """Return the takeover timelines of all nodes that match the query."""
         return self._get(f"/v1/history/timelines?{_query_string(wanted)}", TimelinesReport)
 
     def availability(self, wanted: HistoryQuery) -> AvailabilityReport:
-        """Return the uptime and the outages of each hierarchy in the queried period.
-
-        Raise `NotOffered` if the agent is too old.
-        """
+        """Return the uptime and the outages of each hierarchy in the queried period."""
         return self._get(f"/v1/history/availability?{_query_string(wanted)}", AvailabilityReport)
 
     def ready(self, name: str | None = None, *, search: bool = False) -> list[ReadyView]:
         """Return, for each hierarchy, whether its standby nodes are ready to take over.
 
         With `search`, the agents also search for the notes on ports and further files, which takes longer.
-        An agent before 0.6.0 ignores both arguments. Raise `NotOffered` if the agent is too old.
         """
         query = urlencode({"search": int(search)} | ({"hierarchy": name} if name else {}))
         return self._with_check_time()._get(f"/v1/ready?{query}", list[ReadyView])  # noqa: SLF001
@@ -187,10 +180,7 @@ class AgentClient:
         that separates a service from its data.
         """
         body: dict[str, object] = {"text": text, "dry_run": dry_run, "instead_of": instead_of, "name": name}
-        if overwrite:  # An agent of an earlier release rejects the field.
-            body["overwrite"] = True
-        if lose_quorum:
-            body["lose_quorum"] = True
+        body |= {"overwrite": overwrite, "lose_quorum": lose_quorum}
         if timeout_ms is not None:
             body["timeout_ms"] = timeout_ms
         return self._post_command(
@@ -207,21 +197,21 @@ class AgentClient:
         return self._command("/v1/quorum/force", body)
 
     def host(self, node: str, request: hosts.HostRequest) -> hosts.HostReport:
-        """Have `node` inspect or change its host. Raise `NotOffered` if the local agent is too old."""
+        """Have `node` inspect or change its host."""
         client = copy.copy(self)
         client._timeout_s += hosts.TIMEOUT_S  # noqa: SLF001
         body = msgspec.json.encode({"node": node, "request": request})
         return client._post_command("/v1/host", body, hosts.HostReport)  # noqa: SLF001
 
     def files(self, node: str, request: config_files.FileRequest) -> config_files.FileReport:
-        """Have the standby `node` compare or copy files. Raise `NotOffered` if the local agent is too old."""
+        """Have the standby `node` compare or copy files."""
         client = copy.copy(self)
         client._timeout_s += config_files.TIMEOUT_S  # noqa: SLF001
         body = msgspec.json.encode({"node": node, "request": request})
         return client._post_command("/v1/files", body, config_files.FileReport)  # noqa: SLF001
 
     def preview_files(self, node: str, request: PreviewRequest) -> Preview:
-        """Have `node` describe or judge settings. Raise `NotOffered` if the local agent is too old."""
+        """Have `node` describe or judge settings."""
         # That module imports asyncio, which would slow down the start of every command.
         from agent.services.config_files.follow import messages as following  # noqa: PLC0415
 
@@ -314,8 +304,7 @@ class AgentClient:
         although that node missed a configuration change. `force` skips the check of `node`'s access to AWS.
         """
         flags = {"ignore_order": ignore_order, "use_local_config": use_local_config, "force": force}
-        override = {key: True for key, is_set in flags.items() if is_set}  # An older agent rejects the keys.
-        body = msgspec.json.encode({"node": node, "owner_is_off": owner_is_off, **override})
+        body = msgspec.json.encode({"node": node, "owner_is_off": owner_is_off, **flags})
         return self._command(
             f"/v1/hierarchies/{_path_segment(name)}/in-service",
             body,
@@ -323,11 +312,11 @@ class AgentClient:
         )
 
     def bystanders(self, name: str) -> BystandersReport:
-        """Return the processes that a stop will terminate. Raise `NotOffered` if the agent is too old."""
+        """Return the processes that a stop will terminate."""
         return self._get(f"/v1/hierarchies/{_path_segment(name)}/bystanders", BystandersReport)
 
     def switch_over(self, name: str, *, term: int | None = None) -> SwitchoverReport:
-        """Move a running hierarchy to its best ready standby. Raise `NotOffered` if the agent is too old."""
+        """Move a running hierarchy to its best ready standby."""
         target, body = (
             f"/v1/hierarchies/{_path_segment(name)}/switchover",
             msgspec.json.encode({"term": term}),
@@ -335,7 +324,7 @@ class AgentClient:
         return self._with_check_time(checks=3)._post_command(target, body, SwitchoverReport)  # noqa: SLF001
 
     def begin_sequence(self, do: str, *, timeout_ms: int | None = None) -> SequenceReport:
-        """Make the agent "start" or "stop" everything. Raise `NotOffered` if the agent is too old."""
+        """Make the agent "start" or "stop" everything."""
         body = msgspec.json.encode({"do": do, "timeout_ms": timeout_ms})
         return self._request("POST", "/v1/sequences", body, SequenceReport)
 
@@ -483,12 +472,11 @@ class AgentClient:
         (start a rolling change) and "end-roll".
         """
         body = {"do": do, "node": node, "mode": mode, "for_s": for_s}
-        body |= {"program": program, "settle_s": settle_s}
-        body |= {"with_all": True} if with_all else {}  # Older agents reject this field.
+        body |= {"program": program, "settle_s": settle_s, "with_all": with_all}
         return self._command(f"/v1/instances/{_path_segment(name)}", msgspec.json.encode(body))
 
     def operations(self) -> list[OperationRecord]:
-        """Return the unfinished guided operations. Raise `NotOffered` if the agent is too old."""
+        """Return the unfinished guided operations."""
         return self._get("/v1/operations", list[OperationRecord])
 
     def record_operation(self, record: OperationRecord) -> AnswerReport:
@@ -637,7 +625,7 @@ def _query_string(wanted: HistoryQuery) -> str:
 
 
 def _with_overrides(path: str, allow: Collection[str]) -> str:
-    """Add overrides to a path as a query, which an older agent ignores, unlike a field of the body."""
+    """Add overrides to a path as a query."""
     return f"{path}?{urlencode({'allow': list(allow)}, doseq=True)}" if allow else path
 
 

@@ -11,7 +11,6 @@ from typing import Any
 
 from agent.config.layout import find_tables, walk_tables
 from agent.config.resolve.resources import Kits
-from agent.config.toml.positions import show_key
 from agent.config.toml.reader import parameters_of
 from agent.config.toml.values import Problems
 from recovery_kits import registry
@@ -36,24 +35,19 @@ def kit_aliases(kind: str) -> Aliases:
     return aliases_of(kit.Parameters) if kit else {}
 
 
-def resolve_aliases(document: dict[str, Any], kits: Kits, problems: Problems) -> tuple[str, ...]:
+def resolve_aliases(document: dict[str, Any], kits: Kits, problems: Problems) -> None:
     """Convert every key of `document` to its original spelling, in place.
 
     A table that has both spellings of a key is reported to `problems`. This also records in `problems` how
     to spell each key in messages: as the file does, or in the preferred way if the file lacks the key.
-
-    Return the paths of the keys that had a preferred spelling, which earlier releases cannot read.
     """
-    converted = []
     for where, table, classes in walk_tables(document, kits):
         for original, preferred in aliases_of(*classes).items():
             if original not in table:
                 problems.spellings[*where, original] = preferred
                 if preferred in table:
                     table[original] = table.pop(preferred)
-                    converted.append(show_key(problems.spelled((*where, original))))
             elif preferred in table:
                 del table[preferred]
                 message = f"{preferred} and {original} are two spellings of the same key; remove one of them"
                 problems.add((*where, preferred), message)
-    return tuple(converted)

@@ -1,7 +1,7 @@
 """Conversion between the content of a form's field and the TOML value of its key.
 
 Invariants:
-- A value is written in a spelling that every release reads.
+- A value is written in its normalized spelling.
 - Free text is written exactly as it was typed.
 - Text that is not a value of the field's type is written as a string, so that the validation reports it.
 """
@@ -15,7 +15,7 @@ from enum import Enum, EnumMeta
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin
 
-from agent.config.toml.durations import to_portable
+from agent.config.toml.durations import normalize_duration
 from agent.config.toml.reader import Parameter
 from agent.config.toml.spelling import fold, trim
 from agent.config.toml.values import Duration, is_valid, item_type, unwrap
@@ -74,9 +74,9 @@ def _from_text(typed: str, parameter: Parameter) -> Any:
             if float in types:
                 return float(text)
             if Duration in types:
-                portable = to_portable(text)
+                normalized = normalize_duration(text)
                 # The error for a duration outside the bounds quotes the user's own spelling.
-                return portable if is_valid(item_type(parameter.hint), portable) else text
+                return normalized if is_valid(item_type(parameter.hint), normalized) else text
     return next((choice for choice in choices_of(parameter.hint) if to_text(choice) == text), text)
 
 

@@ -48,7 +48,6 @@ from agent.config.toml.reader import Table, read, read_named, reject_unknown, su
 from agent.config.toml.values import Problems
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Cluster, CommPath
-from agent.core.protocol_version import KEY_ALIASES
 from agent.system.text import decode_text
 
 T = TypeVar("T")
@@ -150,7 +149,7 @@ def parse(text: str, source: Path, kits: Kits, borne: Collection[Borne] | None =
     if rejected := _not_grandfathered(oversize, borne):
         raise ConfigError(source, [Problem(0, show_key(where), reason) for where, reason in rejected])
     problems = Problems(lines)
-    aliased_keys = resolve_aliases(document, kits, problems)
+    resolve_aliases(document, kits, problems)
     draft = _read_all(document, kits, problems)
     runnable = [*draft.hierarchies, *(pool.instance for pool in draft.pools)]
     violations = oversize | _voter_count_violations(draft.nodes)
@@ -218,7 +217,7 @@ def parse(text: str, source: Path, kits: Kits, borne: Collection[Borne] | None =
             *records.notes(text, document),
             *(f"{show_key(where)}: {redact(reason, secrets)}" for where, reason in violations.values()),
         ),
-        new_syntax=dict.fromkeys(aliased_keys, KEY_ALIASES) | find_additions(document, kits),
+        new_syntax=find_additions(document, kits),
         borne=tuple(violations),
         secrets=secrets,
         records=records.read_records(text, document),

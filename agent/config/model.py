@@ -83,7 +83,6 @@ class AwsSetup:
             description="When a node proves its EC2 permissions with dry runs, which CloudTrail records as "
             "write events. With `on-demand`, a lost permission goes unnoticed until a planned move, "
             "`kage ready` or `kage check`.",
-            extra={"since": 5},
         ),
     ] = "periodic"
 
@@ -177,8 +176,8 @@ class Config:
     after: Mapping[HierarchyId, tuple[HierarchyId, ...]] = field(default_factory=dict)
     notes: tuple[str, ...] = ()  # Warnings about settings that are valid but risky.
     borne: tuple[Borne, ...] = ()  # Grandfathered violations, which were active before their check existed.
-    # The keys, spellings and kits in the file that earlier releases cannot read, each with the first protocol
-    # version that can. See `agent.config.additions`.
+    # The keys, values and kits in the file that the previous release cannot read, each with the first
+    # protocol version that can. See `agent.config.additions`.
     new_syntax: Mapping[str, int] = field(default_factory=dict, compare=False)
     # The strings that must not appear in logs and events. See `agent.config.redaction`.
     secrets: tuple[str, ...] = field(default=(), compare=False, repr=False)

@@ -1,7 +1,7 @@
 """The facts that `kage init` and `kage unprotect` record in `cluster.toml` for later commands.
 
-Each record has a key and a comment. Templates and formatters drop the comment, but releases before 0.5.0
-read nothing else and reject the key. The agent itself acts on none of the records.
+Each record has a key and a comment. Templates and formatters drop the comment, and a file that a release
+before 0.5.0 wrote has no key. The agent itself acts on none of the records.
 
 Invariants:
 - A key overrides its comment, and a comment without its key remains in effect.
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 import tomllib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from ipaddress import ip_address
@@ -21,7 +21,6 @@ import msgspec
 
 from agent.config.model import Config
 from agent.config.tables import ReceiptTable
-from agent.config.toml.editor import TomlEditor
 from agent.config.toml.positions import quoted, show_key
 from agent.config.toml.reader import Table
 from agent.decoding import convert, decode_json
@@ -99,16 +98,6 @@ def without_receipt_comments(text: str) -> str:
     return _RECEIPT_LINE.sub(lambda match: "" if _decode_receipt(match[1]) else match[0], text)
 
 
-def without_redundant_keys(text: str) -> str:
-    """Delete each key of [cluster] whose comment has the same value. Raise ConfigEditError on failure."""
-    editor, comments = TomlEditor(text), _read_comments(text)
-    keys = read_keys(editor.values)
-    redundant = [key for key in (PLATFORM, VIP, RECIPIENTS) if key in keys and keys[key] == comments.get(key)]
-    for key in redundant:
-        editor.delete(tuple(key.split(".")))
-    return editor.text() if redundant else text
-
-
 def render_comment(key: str, value: Any) -> str:
     """Return the comment line of a record, without a line ending."""
     table, _, name = key.partition(".")
@@ -142,36 +131,9 @@ def notes(text: str, document: Table) -> Iterator[str]:
     for key, value in read_keys(document).items():
         if comments.get(key, value) != value:
             yield (
-                f"{key} overrides a comment with another value, which releases before 0.5.0 would use. "
+                f"{key} overrides a comment with another value. "
                 f"Correct the key, or replace that comment with: {render_comment(key, value)}"
             )
-
-
-def find_outdated_mirrors(text: str, later: Sequence[str]) -> dict[str, str]:
-    """Return the hierarchies that `text` would bring back although their data has left their mirrors.
-
-    `later` are the versions after `text`, up to the active one. The values are the nodes that got the data.
-    """
-    document, active = tomllib.loads(text), tomllib.loads(later[-1] if later else text)
-    known = read_records(text, document)
-    revived = [
-        name for name in document.get("hierarchy", {}) if _disks(document, name) != _disks(active, name)
-    ]
-    return {
-        name: receipt["node"]
-        for found in map(read_records, later if revived else ())
-        for name in revived
-        if (receipt := found.get(key := f"{RECEIPTS}.{name}")) and receipt["has_data"]
-        if receipt != known.get(key)
-    }
-
-
-def _disks(document: Table, name: str) -> list[object] | None:
-    """Return the disks of a hierarchy's mirrors, or None if there is no such hierarchy."""
-    if (hierarchy := document.get("hierarchy", {}).get(name)) is None:
-        return None
-    mirrors = (table for table in hierarchy.get("resource", {}).values() if table["kit"] == "mirror")
-    return [part.get("disk") for table in mirrors for part in (table, *table.get("node", {}).values())]
 
 
 def describe_lost(before: Config, after: Config) -> Iterator[str]:
@@ -184,6 +146,6 @@ def describe_lost(before: Config, after: Config) -> Iterator[str]:
             description = _KINDS[RECEIPTS if table == RECEIPTS else key][1].format(name)
             yield (
                 f"The new configuration loses {description}. To keep the record as data, add "
-                f"`{render_setting(key, value)}` to [{table}], which needs 0.5.0 or later on every node. "
+                f"`{render_setting(key, value)}` to [{table}]. "
                 f"Otherwise, keep this comment: {render_comment(key, value)}"
             )

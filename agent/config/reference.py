@@ -43,17 +43,15 @@ One file describes the whole cluster and is identical on every node. `kage check
 it, with the line and the key.
 
 - A duration is a string with a number and a unit (`ms`, `s`, `min` or `m`, `h`, `d`), such as `"30s"`,
-  `"1.5 s"` or `"1h30min"`. Releases before 0.6.0 do not read `d`, so it is rejected until every node has been
-  upgraded.
+  `"1.5 s"` or `"1h30min"`.
 - Options and forms take the same values as the file. They also accept surrounding spaces, and full-width
-  characters in numbers, addresses, durations and IDs. They write the spelling that every release reads, such
+  characters in numbers, addresses, durations and IDs. They write a normalized spelling, such
   as `"24h"` for `1d`, and never change free text, such as a command.
 - Options and forms refuse a value that cannot work, such as an unknown NFS export option or a loopback
   `cluster.vip`. In a file, such a value causes only a note.
 - A name has at most 63 characters: letters, digits, `-`, `_` and `.`. It starts with a letter or a digit.
 - Paths must be absolute.
-- Some keys have two spellings with the same meaning. A table may contain only one of them. Releases before
-  0.3.0 read only the one after "Also spelled", so the other is rejected until every node has been upgraded.
+- Some keys have two spellings with the same meaning. A table may contain only one of them.
 - A cluster has at most {MAX_VOTING_NODES} voting nodes, {MAX_HIERARCHIES} hierarchies and \
 {MAX_RESOURCES:,} resources.
 """

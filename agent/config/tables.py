@@ -24,7 +24,6 @@ from agent.config.toml.host_port import HostPort
 from agent.config.toml.typed import MAX_BACKUP_INTERVAL_MS, MIN_BACKUP_INTERVAL_MS
 from agent.core.enums import OnAuthorityLost, OnShutdown, Quorum, Switchback
 from agent.core.model import Cluster, Confirmation, Heartbeat, Hierarchy, Limits, Resource
-from agent.core.protocol_version import DEFAULTS_0_7_VERSION, DEFAULTS_SINCE, RECORDS_SINCE
 
 MAX_KEPT_BACKUPS = 3_000  # Every pass of the schedule lists all of them.
 
@@ -84,7 +83,7 @@ class ClusterTable:
             title='an ID of 8 to 64 lower-case letters, digits or "-"',
             pattern=r"^[a-z0-9-]{8,64}\Z",
             examples=["5d1c0b7e9a3f4c26"],
-            extra={"since": 4, "safe": True},
+            extra={"safe": True},
         ),
     ] = None
     key_file: Annotated[
@@ -160,7 +159,7 @@ class ClusterTable:
             description="The voters that `kage quorum force` removed. Only that command adds entries. While "
             "the list is not empty, the cluster may have fewer than three votes. You can delete the key once "
             "the cluster has three votes again.",
-            extra={"since": 3, "safe": True},
+            extra={"safe": True},
         ),
     ] = ()
     takeover_margin_ms: Annotated[
@@ -229,7 +228,6 @@ class ClusterTable:
         Meta(
             description="Where the nodes run. On `aws`, `kage protect` adds a VPC route for a virtual IP "
             "address. `kage init` sets this key.",
-            extra={"since": RECORDS_SINCE},
         ),
     ] = None
     vip: Annotated[
@@ -239,7 +237,7 @@ class ClusterTable:
             "`kage init --vip` sets this key. Changing it does not affect a service that is already "
             "protected.",
             examples=["10.1.0.10"],
-            extra={"since": RECORDS_SINCE, "rule": typed.VIRTUAL_ADDRESS},
+            extra={"rule": typed.VIRTUAL_ADDRESS},
         ),
     ] = None
     recipients: Annotated[
@@ -247,7 +245,7 @@ class ClusterTable:
         Meta(
             description="The addresses for `--notify` in the `kage aws setup` command that `kage init` and "
             "`kage node` print. `kage init --notify` sets this key. Changing it subscribes no address.",
-            extra={"since": RECORDS_SINCE, "safe": True, "rule": typed.RECIPIENT},
+            extra={"safe": True, "rule": typed.RECIPIENT},
         ),
     ] = ()
 
@@ -358,7 +356,7 @@ class BackupTable:
             description="The time of day from which the intervals are counted, instead of midnight. It is in "
             "UTC unless it has an offset, as in `03:00+09:00`.",
             pattern=rf"^{typed.CLOCK_PATTERN}(:00)?(Z|[+-](0[0-9]|1[0-4]):[0-5][0-9])?\Z",
-            extra={"safe": True, "since": 6},
+            extra={"safe": True},
         ),
     ] = None
     keep: Annotated[int, Meta(description="The number of complete backups to keep.", ge=1, le=500)] = 14
@@ -368,7 +366,6 @@ class BackupTable:
             description="The minimum age in days at which a backup or a copy may be deleted.",
             ge=0,
             le=MAX_KEPT_BACKUPS,
-            extra={"since": 6},
         ),
     ] = 0
     copy_to: Annotated[
@@ -427,7 +424,6 @@ class HierarchyTable:
         Meta(
             description="This key is accepted, and has no effect. An agent of 0.7.0 still obeys it, so "
             "leave it as it is while a node runs that release, or may return to it.",
-            extra={"since": DEFAULTS_SINCE, "values_since": {"0.7": DEFAULTS_0_7_VERSION}},
         ),
     ] = None
     switchback: Annotated[
@@ -472,7 +468,7 @@ class HierarchyTable:
     ] = None
     backup: Annotated[
         BackupTable | None,
-        Meta(description="If set, the cluster backs up the hierarchy's mirrors.", extra={"since": 5}),
+        Meta(description="If set, the cluster backs up the hierarchy's mirrors."),
     ] = None
     probe_exclude: Annotated[
         tuple[str, ...],
@@ -480,7 +476,7 @@ class HierarchyTable:
             description="The tags of resources that standbys do not probe for instances that were started by "
             "hand. List a resource whose check can pass on a standby, starts what it finds missing, or is "
             "too costly to run there.",
-            extra={"since": 3, "safe": True},
+            extra={"safe": True},
         ),
     ] = ()
     probe_include: Annotated[
@@ -489,7 +485,7 @@ class HierarchyTable:
             description="The tags of `generic` resources that standbys also probe periodically and at "
             "startup, instead of only after a boot and when maintenance ends. List a resource whose "
             "`quick_check` tests only the local instance and changes nothing.",
-            extra={"since": 4, "safe": True},
+            extra={"safe": True},
         ),
     ] = ()
     client_probes: Annotated[
@@ -497,7 +493,6 @@ class HierarchyTable:
         Meta(
             description="The nodes that test whether the service answers at its virtual addresses. `all` "
             "selects the owner and one standby. Use `owner` if standbys are not meant to reach the service.",
-            extra={"since": 4},
         ),
     ] = "all"
     compare: Annotated[
@@ -515,7 +510,6 @@ class HierarchyTable:
             description="The files, symbolic links and `DIRECTORY/**` that `kage protect` has found the "
             "application to use. `kage ready` compares them, but prints or copies one only if you name it. "
             "In a directory outside /etc, only unusable files and differing code can be more than a note.",
-            extra={"since": 5},
         ),
     ] = ()
     may_differ: Annotated[
@@ -523,7 +517,6 @@ class HierarchyTable:
         Meta(
             description="Files or directories whose differences between nodes `kage ready` accepts. "
             "`FILE:SETTING` accepts only the lines that start with that setting, such as a server ID.",
-            extra={"since": 4},
         ),
     ] = ()
     follow: Annotated[
@@ -532,7 +525,6 @@ class HierarchyTable:
             description="Whether the standbys copy a change of the application's settings, and of the files "
             "in `compare`, once the application has loaded it on the owner and has passed its check. Leave "
             "it off if configuration management writes these files on every node.",
-            extra={"since": 6},
         ),
     ] = False
     unverified_paths: Annotated[
@@ -541,7 +533,6 @@ class HierarchyTable:
             description="Directories or files whose database data `kage ready` and `kage check` accept "
             "although it is not on a `filesystem` resource, for example because it is on a permanently "
             "mounted network share.",
-            extra={"since": 3},
         ),
     ] = ()
     after: Annotated[
@@ -558,7 +549,7 @@ class HierarchyTable:
             description="Hierarchies that must be in service, on any node, before this hierarchy starts, "
             "also at boot and in a failover. If they are stopped together with this hierarchy, they stop "
             "after it. This hierarchy keeps running if they stop or fail.",
-            extra={"since": 3, "safe": True},
+            extra={"safe": True},
         ),
     ] = ()
     avoid: Annotated[
@@ -567,7 +558,7 @@ class HierarchyTable:
             description="Hierarchies with which this hierarchy should not share a node. Whenever the cluster "
             "chooses a node, it prefers one that does not run them. This never prevents a takeover, and "
             "never moves a running hierarchy.",
-            extra={"since": 3, "safe": True},
+            extra={"safe": True},
         ),
     ] = ()
 
@@ -613,7 +604,7 @@ class ResourceTable:
         Meta(
             description="The recovery kit that manages the resource.",
             examples=["ip"],
-            extra={"values_since": {"mysql": 3, "track": 3}, "safe": True},
+            extra={"safe": True},
         ),
     ]
     depends_on: Annotated[

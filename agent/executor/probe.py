@@ -25,7 +25,6 @@ from agent.config.model import Config
 from agent.config.schema.health_check import KEY, TRACK_KIT, HealthCheckTable
 from agent.config.toml.durations import format_duration
 from agent.config.toml.host_port import HostPort
-from agent.core import legacy_text
 from agent.core.enums import Health
 from agent.core.ids import NodeId, Tag
 from agent.core.phrases import message
@@ -322,11 +321,6 @@ def address_findings(
             remedy = f"set `node.{me}.{KEY}.address` to an address of {me}"
             found.append((tag, own_finding(message("shortfall-address", item=str(ours)), remedy)))
     return found
-
-
-def is_negative_result(settings: HealthCheckTable, reason: str) -> bool:
-    """Return the equivalent of `Probe.failed_as_expected` for a reason that release 0.3.0 has reported."""
-    return legacy_text.is_negative_check(reason, settings.target, is_http=settings.kind in {"http", "https"})
 
 
 def _reason_prefix(settings: HealthCheckTable, health: Health) -> str:

@@ -35,7 +35,6 @@ from agent.services.hosts.record import move_journal_path
 from agent.system import file_labels, user_paths
 from agent.system.blocking import DiskRunner
 from agent.system.documents import read_document
-from agent.system.instance_lock import is_locked
 from agent.system.operation_lock import LockHeldError
 from agent.system.operation_record import ADD_DIRECTORY, OperationRecord
 from agent.system.stores import StoreKind
@@ -204,7 +203,7 @@ class UnfinishedCommands:
 def _read_journals(state_dir: Path, tags: Container[str]) -> tuple[dict[str, str], dict[str, _Handover]]:
     """Return the abandoned commands of `protect` and handovers of `unprotect`, by hierarchy."""
     commands, handovers, pattern = dict[str, str](), dict[str, _Handover](), move_journal_path(state_dir, "*")
-    for path in _abandoned(pattern):
+    for path in pattern.parent.glob(pattern.name):
         try:
             journal = read_document(StoreKind.PROTECT_JOURNAL, path, _Journal).content
             # The commit adds the units.
@@ -212,7 +211,7 @@ def _read_journals(state_dir: Path, tags: Container[str]) -> tuple[dict[str, str
                 commands[path.stem] = journal.command
         except msgspec.DecodeError:
             commands[path.stem] = "kage protect …"  # The command explains how to repair its journal.
-    for path in _abandoned(state_dir / removal.DIRECTORY / "*.json"):
+    for path in (state_dir / removal.DIRECTORY).glob("*.json"):
         with suppress(msgspec.DecodeError):
             if (handover := read_document(StoreKind.HANDOVER, path, _Handover).content) is not None:
                 handovers[path.stem] = handover
@@ -234,15 +233,9 @@ def _read_retirements(state_dir: Path, names: Iterable[str]) -> dict[str, str]:
     """Return a command for each hierarchy whose standalone database can no longer start from its original."""
     commands = dict[str, str]()
     for name in names:
-        for path in _abandoned(removal.move_record_path(state_dir, name)):
+        if (path := removal.move_record_path(state_dir, name)).exists():
             with suppress(msgspec.DecodeError):
                 server = read_document(StoreKind.MOVED_DATABASE, path, _Server).content
                 if server and any(Path(server.data, entry).exists() for entry in RETIRED_ENTRIES):
                     commands[name] = f"kage protect {shlex.quote(server.unit)} …"
     return commands
-
-
-def _abandoned(pattern: Path) -> list[Path]:
-    """Return the journals, unless a command that began under an agent before 0.6.0 locks their directory."""
-    paths = list(pattern.parent.glob(pattern.name))
-    return [] if paths and is_locked(pattern.parent) else paths

@@ -42,27 +42,6 @@ def lock_directories(directories: Iterable[Path]) -> Iterator[None]:
         yield
 
 
-@contextmanager
-def share_directory(directory: Path) -> Iterator[None]:
-    """Create a directory, and hold a shared lock on it for the duration of the context."""
-    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_SH)  # Only `is_locked` locks it exclusively, for an instant.
-        yield
-    finally:
-        os.close(descriptor)
-
-
-def is_locked(directory: Path) -> bool:
-    """Return whether any process holds a lock on a directory."""
-    try:
-        with lock_directories([directory]):
-            return False
-    except DirectoryInUseError:
-        return True
-
-
 def mark_restarting(directory: Path) -> None:
     """Leave a marker file in `directory` to show that the agent is exiting and will restart immediately."""
     with suppress(OSError):  # Without the marker, clients merely cannot tell that the agent is restarting.

@@ -17,7 +17,6 @@ RECORD_VARIABLE = "KAGE_RECORD_FILE"
 PHRASE_SUFFIX = ".json"  # The file with this suffix has the text of a progress file as a `Line`.
 # The rows of a plan's overview, on a terminal and in the console.
 TOPICS = ("erased", "source", "downtime", "standbys", "unreplicated", "check")
-FIRST_TOPICS = TOPICS[:3]  # The console of 0.6.0 hides a note that has any other `topic`.
 
 
 class Line(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -25,8 +24,8 @@ class Line(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     text: str
     phrase: dict[str, Any] | None = None
-    topic: str = ""  # "source" | "downtime" | "erased", for a line that belongs in the plan's overview.
-    later_topic: str = ""  # Any other of `TOPICS`.
+    topic: str = ""  # One of `TOPICS`, for a line that belongs in the plan's overview.
+    later_topic: str = ""  # Release 0.7.0 stores and sends most topics here.
 
 
 class StepRecord(msgspec.Struct, kw_only=True):

@@ -21,7 +21,7 @@ DeviceParameter = Annotated[
         description='The network device whose ENI receives the traffic. `"auto"` selects the device that '
         "has the node's address on the preferred comm path.",
         min_length=1,
-        extra={"safe": True, "values_since": {AUTO: 4}, "suggest": "device"},
+        extra={"safe": True, "suggest": "device"},
     ),
 ]
 InterfaceParameter = Annotated[

@@ -131,7 +131,7 @@ class DatabaseParameters:
             "starts the server itself.",
             pattern=r"^[A-Za-z0-9:_.\\@-]+\.service$",
             examples=["mariadb.service", "postgresql@15-main.service"],
-            extra={"safe": True, "since": 4, "suggest": "unit"},
+            extra={"safe": True, "suggest": "unit"},
         ),
     ] = None
 

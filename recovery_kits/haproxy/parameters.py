@@ -46,7 +46,6 @@ class HaproxyParameters:
         Meta(
             description="Whether clients of an HTTP pool may use HTTP/2, which gRPC requires. It is "
             "negotiated on TLS ports, and accepted with prior knowledge (h2c) on the others.",
-            extra={"since": 3},
         ),
     ] = True
     redirect_to_https: Annotated[
@@ -54,7 +53,6 @@ class HaproxyParameters:
         Meta(
             description="Whether plain HTTP requests are redirected to HTTPS with status 308. The host, path "
             "and query are kept.",
-            extra={"since": 3},
         ),
     ] = False
     trusted_proxies: Annotated[
@@ -63,7 +61,6 @@ class HaproxyParameters:
             description="The networks of HTTP proxies in front of the load balancer, such as a CDN. Their "
             "`X-Forwarded-For` header identifies the client. Forwarding headers from other sources are "
             "removed. If this is empty, the agent's environment variable `KAGE_TRUSTED_PROXIES` applies.",
-            extra={"since": 3},
         ),
     ] = ()
     proxy_protocol_from: Annotated[
@@ -71,7 +68,6 @@ class HaproxyParameters:
         Meta(
             description="The networks whose connections must begin with a PROXY protocol header, version 1 "
             "or 2, which identifies the client. Other sources connect without one.",
-            extra={"since": 3},
         ),
     ] = ()
     access_log: Annotated[
@@ -79,7 +75,6 @@ class HaproxyParameters:
         Meta(
             description="The requests that are logged. `errors` selects those that failed, were retried or "
             "received a 5xx status.",
-            extra={"since": 3},
         ),
     ] = "all"
     access_log_to: Annotated[
@@ -90,7 +85,7 @@ class HaproxyParameters:
             "is the systemd journal.",
             pattern=r"^(/[A-Za-z0-9_./-]{1,96}|[0-9.]+:[0-9]+|\[[0-9A-Fa-f:]+\]:[0-9]+)\Z",
             examples=["10.0.0.9:514"],
-            extra={"since": 3, "safe": True},
+            extra={"safe": True},
         ),
     ] = "/dev/log"
     reload_grace_ms: Annotated[
@@ -100,7 +95,6 @@ class HaproxyParameters:
             "change that reloads HAProxy, or after their backend is removed from the pool.",
             ge=1_000,
             le=7 * 86_400_000,
-            extra={"since": 3},
         ),
     ] = OLD_WORKER_TIMEOUT_S * 1_000
     move_drain_timeout_ms: Annotated[
@@ -110,7 +104,6 @@ class HaproxyParameters:
             "finish. New clients are served meanwhile.",
             ge=0,
             le=120_000,
-            extra={"since": 4},
         ),
     ] = 30_000
     move_pause_timeout_ms: Annotated[
@@ -120,7 +113,6 @@ class HaproxyParameters:
             "requests can finish. This requires nftables.",
             ge=0,
             le=30_000,
-            extra={"since": 4},
         ),
     ] = 2_000
     self_balancing: Annotated[
@@ -128,7 +120,7 @@ class HaproxyParameters:
         Meta(
             description="Whether the owner spreads the connections over the HAProxy of every node of the "
             "hierarchy, itself included. This requires IPv4, nftables, and UDP port 7411 between the nodes.",
-            extra={"since": 4, "same_on_all_nodes": True},
+            extra={"same_on_all_nodes": True},
         ),
     ] = False
     peer_port: Annotated[
@@ -158,7 +150,6 @@ class HaproxyParameters:
             "`frontend:`, `backend:` for all pools, or `backend POOL:` for one. HAProxy validates them in "
             "`kage check` and before a change is applied.",
             examples=[["global: maxconn 20000", "backend: compression algo gzip"]],
-            extra={"since": 3},
         ),
     ] = ()
 

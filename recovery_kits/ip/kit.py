@@ -61,7 +61,7 @@ class IpParameters:
             min_length=1,
             max_length=15,
             examples=["eth0"],
-            extra={"safe": True, "values_since": {AUTO: 4}, "suggest": "device"},
+            extra={"safe": True, "suggest": "device"},
         ),
     ]
     announce: Annotated[

@@ -43,7 +43,7 @@ class LinkParameters:
             description="The comm path on the clients' interface. If this is set, the targets count only "
             "while that path is down, and show which node has lost the interface.",
             examples=["main"],
-            extra={"same_on_all_nodes": True, "safe": True, "since": 6},
+            extra={"same_on_all_nodes": True, "safe": True},
         ),
     ] = None
 

@@ -79,7 +79,6 @@ class SystemdParameters:
         Meta(
             description="Install a drop-in that lets the unit start only on the active node, and tolerate "
             "`systemctl restart` and package upgrades there. The unit may then stay enabled.",
-            extra={"since": 4},
         ),
     ] = False
 

@@ -103,6 +103,9 @@ def hierarchy(
         },
         resources=resources() if tree is None else tree,
         unattended=unattended,
+        ranking=[
+            name for name, why in zip(("db-01", "db-02"), why_not, strict=True) if name != owner and not why
+        ],
     )
 
 

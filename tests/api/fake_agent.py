@@ -42,7 +42,6 @@ from agent.api.views.quorum import VoteForecast
 from agent.api.views.services import Services
 from agent.core.admin.routing import DETAILS
 from agent.core.messages import AskKit, Command
-from agent.core.protocol_version import CURRENT_VERSION
 from agent.pools.reports import MonitoringStatus, Order, PoolShown
 from agent.pools.start_order import Together
 from agent.reconfig.history import Version, Versions
@@ -80,7 +79,6 @@ class FakeAgent:
         self.commands: list[Command] = []
         self.callers = list[str]()  # The user who sent each of `commands`.
         self.departed = False
-        self.lowest_protocol_version = CURRENT_VERSION
         self.unready_target = ""  # The reason with which the check of a move's target fails.
         self.forecast = VoteForecast()  # The effect of any departure or configuration change on the votes.
         self.drills = list[PlanWanted]()
@@ -158,9 +156,6 @@ class FakeAgent:
 
     async def clear_trials(self, name: str) -> list[str]:
         return []
-
-    def protocol_version(self) -> int:
-        return self.lowest_protocol_version
 
     def changes(self) -> object:
         return id(self.statuses[0])
@@ -366,9 +361,6 @@ class _Hosts:
     """A host service that rejects every request."""
 
     submit_all = HostService.submit_all
-
-    async def protocol_versions(self):
-        return {"db-01": CURRENT_VERSION}
 
     async def submit(self, node, _request):
         return HostReport(error=f"{node} is not a voting node")

@@ -1,18 +1,32 @@
-"""Tests that keys which earlier releases cannot read are recognized in a file."""
+"""Tests that keys and values which the previous release cannot read are recognized in a file."""
+
+from dataclasses import dataclass
+from typing import Annotated
+
+from msgspec import Meta
 
 from agent.config.additions import find_additions
+from agent.core.protocol_version import OUTPUT_VERSION
+from recovery_kits.generic.kit import GenericKit
 
 
-def test_new_keys_of_hierarchy_and_kit_are_found_with_their_paths():
-    resources = {"disk": {"kit": "mirror", "comm_path": "eni-1"}, "app": {"kit": "other", "comm_path": "x"}}
-    document = {"hierarchy": {"shop": {"probe_exclude": ["app"], "resource": resources}}}
-    assert find_additions(document) == {
-        "hierarchy.shop.probe_exclude": 3,
-        "hierarchy.shop.resource.disk.comm_path": 3,
+def test_new_key_is_found_with_its_path():
+    document = {"notify": {"pager": {"kind": "webhook", "include_output": False}, "log": {"kind": "webhook"}}}
+    assert find_additions(document) == {"notify.pager.include_output": OUTPUT_VERSION}
+
+
+def test_new_key_and_value_of_kit_are_found_also_in_override_of_pool_resource():
+    @dataclass(frozen=True, kw_only=True)
+    class Parameters(GenericKit.Parameters):
+        colour: Annotated[str, Meta(extra={"since": 8})] = ""
+        shape: Annotated[str, Meta(extra={"values_since": {"round": 9}})] = ""
+
+    kits = {"custom": type("CustomKit", (GenericKit,), {"kind": "custom", "Parameters": Parameters})}
+    resources = {
+        "own": {"kit": "custom", "shape": "round", "node": {"a": {"colour": "red", "shape": "square"}}},
+        "app": {"kit": "other", "colour": "red"},
     }
-
-
-def test_new_keys_are_found_in_cluster_table_and_in_override_of_pool_resource():
-    resources = {"lb": {"kit": "haproxy", "node": {"a": {"http2": True}}}}
-    document = {"cluster": {"forced": [], "port": 1}, "pool": {"web": {"resource": resources}}}
-    assert find_additions(document) == {"cluster.forced": 3, "pool.web.resource.lb.node.a.http2": 3}
+    assert find_additions({"pool": {"web": {"resource": resources}}}, kits) == {
+        'shape = "round"': 9,
+        "pool.web.resource.own.node.a.colour": 8,
+    }

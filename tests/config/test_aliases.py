@@ -128,7 +128,6 @@ memory_above = 80
 paths = ["/admin/*"]
 <rule:answer> = "status 403"
 """
-NEW_KITS = {'kit = "mysql"': 3}  # The template's only new syntax other than the preferred spellings.
 MARKER = re.compile(r"<([^:>]+):(\w+)>")
 KEYS = [(kind, original) for kind, aliases in ALIASES.items() for original in aliases]
 
@@ -167,7 +166,6 @@ def test_original_key_has_same_alias_in_every_table() -> None:
 def test_any_mix_of_spellings_gives_same_model_digest_and_warnings(preferred: list[tuple[str, str]]) -> None:
     original, mixed = parsed(spell([])), parsed(spell(preferred))
     assert replace(mixed, text=original.text, text_digest=original.text_digest) == original
-    assert (len(mixed.new_syntax), original.new_syntax) == (len(preferred) + len(NEW_KITS), NEW_KITS)
 
 
 @pytest.mark.parametrize(("kind", "original"), KEYS)
@@ -213,7 +211,6 @@ def test_third_party_kit_declares_alias_version_and_safety_on_its_field() -> Non
     )
     assert preferred.resources["own"].parameters["db-01"].sid == "Orders-19"
     assert preferred.digest == original.digest
-    assert preferred.new_syntax["hierarchy.app.resource.own.sid"] == 4
     assert "Orders-19" not in preferred.secrets
 
 
@@ -228,4 +225,4 @@ def test_parameter_of_third_party_kit_is_not_taken_for_alias() -> None:
     text = f"{spell([])}{resource}timeouts = 3\nattach_timeout = 4\n"
     config = parse(text, Path("cluster.toml"), {**kits(), "custom": custom})
     parameters = config.resources["own"].parameters["db-01"]
-    assert (parameters.timeouts, parameters.attach_timeout, config.new_syntax) == (3, 4, NEW_KITS)
+    assert (parameters.timeouts, parameters.attach_timeout) == (3, 4)

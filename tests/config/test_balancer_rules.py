@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import tomllib
-
 import pytest
 
-from agent.config.additions import find_additions
 from agent.config.errors import ConfigError
 from agent.core.ids import NodeId, Tag
 from tests.kits.haproxy.test_toml import WEB, read
@@ -74,8 +71,3 @@ def test_valid_conditions_cause_no_warning() -> None:
 def test_invalid_client_setting_is_rejected(setting: str, protocol: str, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         read(WEB.replace("[pool.shop]", f'{setting}\n[pool.shop]\nprotocol = "{protocol}"'))
-
-
-def test_wildcard_host_and_new_rule_keys_need_current_protocol() -> None:
-    document = tomllib.loads(f'{RULE}hosts = ["a.test", "*.a.test"]\ncookies = ["beta"]')
-    assert find_additions(document) == {"rule.closed.cookies": 3, 'hosts = ["*.a.test"]': 3}

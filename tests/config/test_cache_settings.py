@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import tomllib
-
 import pytest
 
-from agent.config.additions import find_additions
 from agent.config.errors import ConfigError
 from tests.kits.haproxy.test_toml import WEB, read
 
@@ -31,8 +28,3 @@ def test_unusable_cache_setting_is_rejected_with_line(other: str, setting: str, 
     (problem,) = rejected.value.problems
     assert problem.line == text.splitlines().index(setting) + 1
     assert message in problem.message
-
-
-def test_cache_needs_current_protocol() -> None:
-    document = tomllib.loads('[pool.shop]\ncache_mib = 64\ncache_paths = ["/static/*"]')
-    assert find_additions(document) == {"pool.shop.cache_mib": 4, "pool.shop.cache_paths": 4}

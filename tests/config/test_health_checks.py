@@ -77,7 +77,6 @@ def test_pool_instance_has_health_check_on_its_worker() -> None:
     config = config_for_node(NodeId("w"), load(f"{WITH_WORKER}{POOL}{resource}health-check.port = 8080\n"))
     assert config.resources[Tag("app")].health_checks[NodeId("w")].target == "http://127.0.0.1:8080/"
     assert config.cluster.hierarchies[0].resources[0].check_interval_ms > 0
-    assert config.new_syntax["pool.shop.resource.app.health-check"] == 3
 
 
 def test_standbys_do_not_probe_resource_that_has_only_health_check() -> None:
@@ -89,9 +88,3 @@ def test_standbys_do_not_probe_resource_that_has_only_health_check() -> None:
 def test_changed_health_check_does_not_restart_resource() -> None:
     change = plan(load(BASE), load(BASE + "health-check.port = 1\n"), {NAME: InService(ME, [Tag("db")])})
     assert (change.retuned, change.retiring, change.refusals) == (("db",), (), ())
-
-
-@pytest.mark.parametrize("key", ["health-check.start_timeout", "node.a.health-check.start_timeout"])
-def test_start_timeout_needs_protocol_version_4(key: str) -> None:
-    config = load(f'{BASE}health-check.port = 1\n{key} = "1min"\n')
-    assert config.new_syntax[f"hierarchy.app.resource.db.{key}"] == 4

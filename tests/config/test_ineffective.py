@@ -74,10 +74,9 @@ def test_effective_setting_causes_no_warning(settings: str) -> None:
     assert new_notes(BASE + settings) == []
 
 
-def test_rule_with_tcp_target_needs_current_protocol() -> None:
+def test_rule_with_tcp_target_adds_its_pool() -> None:
     text = f'{BASE}{TCP}{SPARE}{TCP}{NAMED}response = "pool spare"'
     assert [pool.name for pool in pool_of(text).others] == ["spare"]
-    assert read(text).new_syntax["a TCP pool in rule.guests"] == 4
 
 
 @pytest.mark.parametrize(

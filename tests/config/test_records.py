@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import tomllib
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -55,25 +54,22 @@ def read(text: str) -> Config:
 def test_records_of_init_survive_the_loss_of_either_the_comments_or_the_keys() -> None:
     created = read(render_config(INIT))
     formatted = read(re.sub(r"(?m) *#.*", "", created.text))
-    downgraded = read(records.without_redundant_keys(created.text))
-    assert created.records == formatted.records == downgraded.records == RECORDED
-    assert formatted.new_syntax == {**downgraded.new_syntax, **dict.fromkeys(RECORDED, 5)}
-    assert max(downgraded.new_syntax.values()) == 4
-    assert created.notes == formatted.notes == downgraded.notes
-    assert [*records.describe_lost(created, formatted), *records.describe_lost(created, downgraded)] == []
+    commented = read(re.sub(r"(?m)^(platform|vip|recipients) = .*\n", "", created.text))
+    assert created.records == formatted.records == commented.records == RECORDED
+    assert created.notes == formatted.notes == commented.notes
+    assert [*records.describe_lost(created, formatted), *records.describe_lost(created, commented)] == []
 
 
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])
 @pytest.mark.parametrize("key", COMMENTS)
 def test_lost_comment_is_named_with_a_setting_that_keeps_its_record(key: str, newline: str) -> None:
     before = read(f"{CLUSTER}{COMMENTS[key]}\n".replace("\n", newline))
-    assert (list(before.records), before.new_syntax) == ([key], {})
+    assert list(before.records) == [key]
     (warning,) = records.describe_lost(before, read(CLUSTER))
     assert warning.endswith(f": {COMMENTS[key]}")
     ((setting, table),) = re.findall(r"add `(.*)` to (\[\w+\])", warning)
     after = read(f"{CLUSTER}{table.replace('[cluster]', '')}\n{setting}\n")
     assert after.records == before.records
-    assert list(after.new_syntax.values()) == [5]
     assert list(records.describe_lost(after, read(CLUSTER))) == [warning]
     change = plan(before, after, {})
     assert (change.restarts, change.stops, after.cluster, after.secrets) == ((), (), before.cluster, ())
@@ -94,7 +90,6 @@ def test_key_overrides_its_comment_and_a_contradiction_is_noted(address: str, *,
     assert config.records == {"cluster.vip": str(ip_address(address))}
     noted = [note for note in config.notes if note.startswith("cluster.vip overrides")]
     assert [note.rpartition(" ")[2] for note in noted] == ([] if is_same else [address])
-    assert ("vip" in tomllib.loads(records.without_redundant_keys(config.text))["cluster"]) != is_same
 
 
 def test_damaged_comments_record_nothing() -> None:

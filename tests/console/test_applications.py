@@ -7,7 +7,7 @@ import os
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from functools import partial
 from pathlib import Path
-from unittest.mock import AsyncMock, patch
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -22,7 +22,6 @@ from agent.core.phrases import message
 from agent.i18n import texts
 from agent.services.hosts import actions, detached, guided_runs, system
 from agent.services.hosts.messages import HostError, Protect, StartPlan, Survey, Unprotect
-from agent.services.hosts.service import HostService
 from agent.system.run_record import RECORD_VARIABLE
 from tests.api.example_reports import hierarchy, resources, status
 from tests.console.browser_pages import ConsolePage, page_problems
@@ -205,15 +204,13 @@ def test_only_the_confirmed_plan_runs_and_only_one_at_a_time(cluster):
 
 
 @pytest.mark.slow
-def test_entries_are_normalized_and_reach_only_nodes_that_know_them(cluster, monkeypatch):
+def test_entries_are_normalized(cluster):
     send, units = sign_in(cluster), cluster.units
     pasted = {"units": [" app\u3000"], "vip": "\uff11\uff10.1.0.10 ", "backup_every": "1d", "follow": True}
     (run,) = send("plan", node="db-02", command=COMMAND | pasted).json["runs"]
     assert "--vip=10.1.0.10 --backup-every=24h --follow" in run["command_line"]
     assert run["command"]["units"] == ["app"]
-    # An agent of 0.5.0 cannot decode a report whose command has a later field.
-    assert run["later_fields"] == {"backup_every": "24h", "follow": True}
-    assert run["later_fields"].keys().isdisjoint(run["command"])
+    assert (run["command"]["backup_every"], run["command"]["follow"]) == ("24h", True)
     units.finish()
     assert send("confirm", node="db-02", id=run["id"], disks=DISKS).status == 200
     units.finish()
@@ -221,13 +218,10 @@ def test_entries_are_normalized_and_reach_only_nodes_that_know_them(cluster, mon
 
     mistakes = send("plan", node="db-02", command=COMMAND | {"disks": DISKS | {"db-02": "sdb"}, "vip": "::1"})
     assert [mistake["field"] for mistake in mistakes.json["mistakes"]] == ["disks.db-02", "vip"]
-    monkeypatch.setattr(HostService, "protocol_versions", AsyncMock(return_value={"db-01": 6, "db-02": 5}))
-    assert send("plan", node="db-02", command=COMMAND | pasted).json["fields"] == ["follow", "backup_every"]
-    assert send("plan", node="db-02", command=COMMAND).status == 200
 
 
 @pytest.mark.slow
-def test_node_without_records_shows_its_output(cluster, browser):
+def test_run_without_a_record_shows_its_output(cluster, browser):
     window = ConsolePage(browser, cluster, "administrator")
     window.go_to("applications")
     user = Keyboard(window.page)

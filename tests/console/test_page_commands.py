@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 from msgspec import structs
-from msgspec.structs import replace
 
 from agent.api.reports import TaskView
 from agent.core.messages import AskKit, BringInService, TakeOutOfService
@@ -120,12 +119,9 @@ def test_administrator_stops_service_after_confirmation(node: Node, browser: Any
     assert [type(each) for each in node.agent.commands] == [TakeOutOfService]
 
 
-@pytest.mark.parametrize("version", [5, 6])
-def test_wipe_requires_typed_name_and_config_apply_requires_preview(
-    node: Node, browser: Any, version: int
-) -> None:
+def test_wipe_requires_typed_name_and_config_apply_requires_preview(node: Node, browser: Any) -> None:
     holds = {"db-01": replica_view("whole"), "db-02": replica_view("whole")}
-    node.agent.statuses = [replace(mirrored("db-01", "db-02", holds=holds), protocol_version=version)]
+    node.agent.statuses = [mirrored("db-01", "db-02", holds=holds)]
     node.agent.details = {"db-01": source_details(**IN_SYNC), "db-02": target_details()}
     page = open_page(browser, f"{node.url}/#token={node.link('administrator')}")
     page.get_by_text("Live from db-01").wait_for()
@@ -138,7 +134,7 @@ def test_wipe_requires_typed_name_and_config_apply_requires_preview(
     page.get_by_label(f"Type db-02:{DISK} to confirm").fill(f"db-02:{DISK}")
     with page.expect_response("**/wipe") as response:
         go.click()
-    assert ("confirmation" in response.value.request.post_data_json) == (version == 6)
+    assert "confirmation" in response.value.request.post_data_json
     assert "accepted" in response.value.json()
     page.reload()
     page.evaluate("location.hash = '#/nodes'")

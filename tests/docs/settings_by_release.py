@@ -1,21 +1,14 @@
-"""Generator of the last section of docs/reference/toml.md, which lists the settings of each release."""
+"""Generator of the last section of docs/reference/toml.md, which lists this release's new settings."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
 
-from agent.config.schema import health_check
 from agent.config.toml.reader import parameters_of
 from agent.core.effects import Kind
-from agent.core.protocol_version import (
-    FIRST_CHECKED_VERSION,
-    HEALTH_CHECK_VERSION,
-    KEY_ALIASES,
-    RECORDS_SINCE,
-)
+from agent.core.protocol_version import OLDEST_SUPPORTED_VERSION
 from packages.version import VERSION
-from tests.released.checkout import VERSIONS, recorded
 from tests.released.recorders.syntax import declared_tables
 
 _INTRODUCTION = """
@@ -23,7 +16,7 @@ _INTRODUCTION = """
 
 An agent cannot read the settings of a later release. `kage config apply` rejects a change that introduces one
 until every node, including each worker, is known to run that release. Remove them before a
-[downgrade](../how-to/upgrade.md#downgrade-the-nodes). The table lists the additions since 0.2.0.
+[downgrade](../how-to/upgrade.md#downgrade-the-nodes). The table lists this release's additions.
 
 | Release | Place | Settings |
 |---|---|---|
@@ -31,32 +24,27 @@ until every node, including each worker, is known to run that release. Remove th
 
 
 def section() -> str:
-    """Return the section as Markdown, with the newest release first."""
-    rows = defaultdict[tuple[int, str], list[str]](list)
-    for since, place, setting in _settings():
-        rows[since, place].append(setting)
+    """Return the section as Markdown."""
+    rows = defaultdict[str, list[str]](list)
+    for place, setting in _settings():
+        rows[place].append(setting)
     return _INTRODUCTION + "".join(
-        f"| {_release(since)} | {place} | {', '.join(sorted(rows[since, place]))} |\n"
-        for since, place in sorted(rows, key=lambda row: (-row[0], row[1]))
+        f"| {VERSION.removesuffix('.dev')} | {place} | {', '.join(sorted(rows[place]))} |\n"
+        for place in sorted(rows)
     )
 
 
-def _settings() -> Iterator[tuple[int, str, str]]:
-    """Yield the protocol version, the place and the description of each addition."""
+def _settings() -> Iterator[tuple[str, str]]:
+    """Yield the place and the description of each addition."""
     for table, cls in declared_tables():
         for key, parameter in parameters_of(cls).items():
             if parameter.since:
-                yield parameter.since, _place(table), f"`{key}`"
-            for value, since in parameter.values_since:
-                yield since, _place(table), f'`{key} = "{value}"`'
-    yield HEALTH_CHECK_VERSION, _place("resource"), f"`{health_check.KEY}`"
-    yield RECORDS_SINCE, _place("unprotected.*"), "The whole table"
+                yield _place(table), f"`{key}`"
+            for value, _ in parameter.values_since:
+                yield _place(table), f'`{key} = "{value}"`'
     for kind in Kind:
-        if kind.since >= FIRST_CHECKED_VERSION:
-            yield kind.since, "A destination's `notices`", f"`{kind.value}`"
-    yield KEY_ALIASES, "Any table", 'The preferred spelling of each key that is "also spelled" in another way'
-    yield 3, _place("pool.*"), "names of hosts in `members`"
-    yield 3, _place("rule.*"), "wildcards in `hosts`"
+        if kind.since > OLDEST_SUPPORTED_VERSION:
+            yield "A destination's `notices`", f"`{kind.value}`"
 
 
 def _place(table: str) -> str:
@@ -69,11 +57,3 @@ def _place(table: str) -> str:
             return f"A resource's `{inner}`"
         case _:
             return f"`[{table.replace('*', 'NAME')}]`"
-
-
-def _release(protocol_version: int) -> str:
-    """Return the first release that has `protocol_version`."""
-    for commit, version in VERSIONS.items():
-        if recorded(commit, "vocabulary.json")["vocabulary"] >= protocol_version:
-            return version
-    return VERSION.removesuffix(".dev")

@@ -138,11 +138,6 @@ def test_check_reports_unprotected_data_but_the_configuration_can_be_applied(
     factory.close()
 
 
-def test_unverified_paths_is_registered_as_new_syntax(tmp_path: Path) -> None:
-    text = config_text(tmp_path).replace("[hierarchy.app]\n", '[hierarchy.app]\nunverified_paths = ["/a"]\n')
-    assert parse(text, tmp_path / "cluster.toml", kits()).new_syntax == {"hierarchy.app.unverified_paths": 3}
-
-
 @pytest.mark.parametrize("gets_data", [False, True])
 def test_standby_may_lack_the_database_only_if_a_dependency_brings_it(
     tmp_path: Path, gets_data: bool

@@ -1,4 +1,4 @@
-"""Tests that a change may introduce the preferred spelling of a key only if every node can read it."""
+"""Tests that a change may respell any key, but may introduce a new key only if every node can read it."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from agent.comm import comm
-from agent.core.protocol_version import KEY_ALIASES
+from agent.core.protocol_version import OLDEST_SUPPORTED_VERSION
 from tests.support.in_process_agent import ME, PEER
 from tests.support.in_process_pair import WEB, running_node, running_pair, text
 from tests.support.messages import fields
@@ -19,6 +19,8 @@ pytestmark = pytest.mark.slow
 __all__ = ["text"]
 
 ORIGINAL, PREFERRED = (f'{WEB}{key}.restore = "3min"\n' for key in ("limits", "timeouts"))
+PAGER = '\n[notify.pager]\nkind = "webhook"\nurl = "http://127.0.0.1:9/"\n'
+NEW_KEY = f"{PAGER}include_output = true\n"
 
 
 @on_loop
@@ -32,49 +34,46 @@ async def test_respelling_is_applied_everywhere_and_keeps_digest(tmp_path: Path,
 
 
 @on_loop
-async def test_preferred_spelling_is_rejected_while_older_peer_is_down(
+async def test_new_key_is_rejected_while_older_peer_is_down(
     tmp_path: Path, text: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(comm, "CURRENT_VERSION", KEY_ALIASES - 1)
+    monkeypatch.setattr(comm, "CURRENT_VERSION", OLDEST_SUPPORTED_VERSION)
     async with running_pair(tmp_path, text) as (a, b):
-        await until(lambda: a.node_context.state.peers[PEER].vocabulary == KEY_ALIASES - 1)
-        assert not (await a.coordinator.apply(text + PREFERRED, dry_run=False)).accepted
+        await until(lambda: a.node_context.state.peers[PEER].vocabulary == OLDEST_SUPPORTED_VERSION)
+        assert not (await a.coordinator.apply(text + NEW_KEY, dry_run=False)).accepted
         assert a.file.read_text() == b.file.read_text() == text
         b.agent.stop()
         await until(lambda: a.agent.rpc.unavailable_reason(PEER))
-        a.file.write_text(text + PREFERRED)
+        a.file.write_text(text + NEW_KEY)
         rejection = fields(await a.reloader.reload(), "config-syntax-unsupported")
-        assert (list(rejection["keys"]), rejection["nodes"]) == (
-            ["hierarchy.app.resource.web.timeouts"],
-            [PEER],
-        )
-        a.file.write_text(text + ORIGINAL)
+        assert (list(rejection["keys"]), rejection["nodes"]) == (["notify.pager.include_output"], [PEER])
+        a.file.write_text(text + PREFERRED + PAGER)
         assert (await a.reloader.reload()).accepted
 
 
 @on_loop
-async def test_spelling_that_was_active_at_startup_is_rejected_only_for_peer_known_to_be_older(
+async def test_new_key_that_was_active_at_startup_is_rejected_only_for_peer_known_to_be_older(
     tmp_path: Path, text: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(comm, "CURRENT_VERSION", KEY_ALIASES - 1)
-    changed = text + PREFERRED.replace("3min", "4min")
-    async with running_node(tmp_path / "a", ME, text + PREFERRED) as a:
+    monkeypatch.setattr(comm, "CURRENT_VERSION", OLDEST_SUPPORTED_VERSION)
+    changed = text + NEW_KEY.replace("true", "false")
+    async with running_node(tmp_path / "a", ME, text + NEW_KEY) as a:
         assert (await a.coordinator.apply(changed, dry_run=True)).accepted
-        async with running_node(tmp_path / "b", PEER, text + ORIGINAL):
+        async with running_node(tmp_path / "b", PEER, text + PAGER):
             await until(lambda: not a.agent.rpc.unavailable_reason(PEER))
         assert not (await a.reloader.preview(changed)).accepted
         assert (await a.reloader.preview(changed, committed=True)).accepted
 
 
-def test_preferred_spelling_is_rejected_until_every_worker_confirms_its_version(tmp_path: Path) -> None:
+def test_new_key_is_rejected_until_every_worker_confirms_its_version(tmp_path: Path) -> None:
     cluster = WorkerCluster(tmp_path)
-    respelled = (tmp_path / "cluster.toml").read_text().replace("least = 2", "min = 2")
+    changed = (tmp_path / "cluster.toml").read_text() + NEW_KEY
     try:
         cluster.start_agents("a", "b", *WORKERS[:2])
         api = cluster.agents["a"].api
         wait_until(lambda: cluster.pool("a"), POOL_TIMEOUT_S)
-        wait_until(lambda: "than w3 is" in api.apply_config(respelled, dry_run=True).text, POOL_TIMEOUT_S)
+        wait_until(lambda: "than w3 is" in api.apply_config(changed, dry_run=True).text, POOL_TIMEOUT_S)
         cluster.start_agents("w3")
-        wait_until(lambda: api.apply_config(respelled, dry_run=True).accepted, POOL_TIMEOUT_S)
+        wait_until(lambda: api.apply_config(changed, dry_run=True).accepted, POOL_TIMEOUT_S)
     finally:
         cluster.close()

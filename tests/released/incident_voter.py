@@ -17,7 +17,7 @@ from agent.storage.notice_log import decode_notice
 
 
 def main():
-    assert not hasattr(protocol_version, "DEFAULTS_0_7_VERSION"), "this is not the code of an earlier release"
+    assert not hasattr(protocol_version, "OUTPUT_VERSION"), "this is not the code of an earlier release"
     for call in map(json.loads, sys.stdin):
         result = None
         match call:

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from agent.api.views.cluster import _awaits_check
-from agent.comm import comm
 from agent.core.enums import Phase, ResourceState
 from agent.core.ids import Tag
 from agent.core.state import Activity
@@ -25,7 +24,6 @@ from tests.support.in_process_pair import (
     running_pair,
     until_b_stands_by,
 )
-from tests.support.messages import fields
 from tests.support.waiting import on_loop, until
 
 pytestmark = pytest.mark.slow
@@ -214,19 +212,6 @@ async def test_added_track_resource_moves_nothing_until_it_has_passed(tmp_path: 
             await more_checks(on_a)
             on_a.reply = response(503)
             await until(lambda: phase(b) is Phase.RUNNING)
-
-
-@on_loop
-async def test_health_check_is_rejected_while_older_peer_is_in_cluster(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(comm, "CURRENT_VERSION", 2)
-    text = web_config(tmp_path)
-    async with health_server() as server, running_pair(tmp_path, text) as (a, _):
-        await until(lambda: a.node_context.state.peers[PEER].vocabulary == 2)
-        a.file.write_text(text + f'[hierarchy.app.resource.primary]\nkit = "track"\n{health_check(server)}')
-        rejection = fields(await a.reloader.reload(), "config-syntax-unsupported")
-        assert sorted(rejection["keys"]) == ["hierarchy.app.resource.primary.health-check", 'kit = "track"']
 
 
 @pytest.mark.parametrize("exclusive", [True, False])

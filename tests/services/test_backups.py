@@ -226,8 +226,3 @@ def test_schedule_follows_a_failover_and_its_alarm_does_not_prevent_one(monkeypa
 def test_invalid_schedule_is_rejected(text, problem):
     with pytest.raises(ConfigError, match=problem):
         parse(STORAGE + text, Path("cluster.toml"), kits())
-
-
-def test_schedule_is_new_syntax_for_older_nodes():
-    config = parse(STORAGE + APPLICATION, Path("cluster.toml"), kits())
-    assert config.new_syntax == {"hierarchy.groupware.backup": 5}

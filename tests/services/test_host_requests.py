@@ -7,7 +7,7 @@ import json
 import threading
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -97,18 +97,11 @@ def test_survey_and_change_do_not_block_each_other(monkeypatch: pytest.MonkeyPat
         release.set()
 
 
-@pytest.mark.parametrize(
-    ("peer", "workers", "silent", "expected"),
-    [(6, {"w": 6}, [], 6), (5, {}, [], 5), (6, {"w": 5}, [], 5), (6, {}, ["w"], 4)],
-)
-def test_inspection_reports_lowest_version_of_voters_and_workers(tmp_path, peer, workers, silent, expected):
-    context = Mock(state_dir=tmp_path, peers=["b"])
+def test_inspection_reports_lowest_version_of_voters(tmp_path):
+    context = Mock(state_dir=tmp_path, protocol_version=7)
     context.config.cluster.hierarchies = []
-    context.config.new_syntax = {"cluster.id": 4}
-    context.cluster.protocol_version.return_value = peer
-    context.rpc.call_all = AsyncMock(return_value=(workers, silent))
     report = asyncio.run(HostService(context).submit(context.me, Inspect(hierarchy="app")))
-    assert report.protocol_version == expected
+    assert report.protocol_version == 7
 
 
 def test_unstable_disk_name_is_replaced_by_its_link_if_it_has_one(tmp_path: Path) -> None:

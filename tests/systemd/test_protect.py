@@ -105,9 +105,7 @@ def test_takeover_test_fails_behind_firewall_and_passes_after_repair(cluster: Cl
 @pytest.mark.long
 def test_second_service_joins_the_hierarchy_and_moves_with_it(cluster: Cluster) -> None:
     active, standby = cluster.boxes.values()
-    protect(cluster, "app.service --standby --yes", node="db-02")
     protect(cluster, f"{PROTECT_APP} --yes")
-    assert "db-01 is the active node of app" in protect(cluster, "app --standby --yes", code=1)
     assert "worker.service does not exist on db-01" in protect(cluster, "worker --yes", code=1)
     active.run("systemctl", "enable", "--now", "/srv/worker/worker.service")
     pid = active.unit_property("worker.service", "MainPID")

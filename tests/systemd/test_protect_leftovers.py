@@ -8,11 +8,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.machines.machine import wait_until
 from tests.released.checkout import checkout
 from tests.support.capabilities import SYSTEMD, program, require
 from tests.systemd.applications import CURL
-from tests.systemd.systemd_container import TIMEOUT_S, SystemdContainer
+from tests.systemd.systemd_container import SystemdContainer
 from tests.systemd.test_guarded_units import INSTALL, SharedDiskCluster, shell
 from tests.systemd.test_protect_application import DRIVER, kage
 from tests.systemd.unit_cluster import CLUSTER_TABLES, Cluster
@@ -119,13 +118,3 @@ def test_doctor_secures_what_release_0_4_has_published(cluster: Cluster) -> None
     (row,) = (row for row in warnings(active) if "reached its limit" not in row["text"])
     shell(active, row["remedy"])
     assert (row["outcome"], published(cluster), warnings(active)) == ("warning", set(), [])
-
-
-def test_standby_of_release_0_4_is_prepared_and_its_original_is_reported(cluster: Cluster) -> None:
-    active, standby = cluster.boxes.values()
-    erase_mirror(cluster)
-    shell(standby, f"echo PYTHONPATH={checkout(RELEASE)} >/etc/kagemusha/environment")
-    standby.run("systemctl", "restart", "kagemusha")
-    dry_run = f"{sys.executable} {DRIVER} '' {PROTECT} --dry-run || :"
-    wait_until(lambda: "upgrade that node first" in shell(active, dry_run), TIMEOUT_S, "the plan warns", 1)
-    assert "db-02 keeps its original in /srv/site/data.before-kagemusha," in kage(cluster, PROTECT, code=0)

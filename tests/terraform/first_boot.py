@@ -45,7 +45,6 @@ class FirstBoot:
         key.write_bytes(base64.b64decode(KEY))
         monkeypatch.setattr(self.program, "SSM_KEY", str(key))
         self.calls: list[str] = []
-        self.suggests = "mdadm, fence-agents"  # The packages that the agent's package suggests.
         self.arrays = ""  # The output of `mdadm --detail --scan`.
         self.failing_prefix = ""  # Commands that start with this prefix fail.
         self.program.FOLDER, self.program.ACCEPTED = place, place / "accepted.json"
@@ -65,12 +64,10 @@ class FirstBoot:
             raise self.program.SetupError("it isn't signed")
         if command[:2] == ("apt-get", "install"):
             self.installed |= {
-                argument for argument in command if argument in (*self.program.MIRROR, "nbdkit", "nginx")
+                argument for argument in command if argument in (*self.program.MIRROR, "nginx")
             }
 
     def output(self, *command: str) -> str:
-        if command[:-1] == self.program.Apt.suggestions:
-            return self.suggests
         if command[0] == "mdadm":
             return self.arrays
         return "installed" if command[-1].removesuffix(".service") in self.installed else ""

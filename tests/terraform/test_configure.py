@@ -12,7 +12,6 @@ import boto3
 import pytest
 from botocore.exceptions import ClientError
 
-from recovery_kits.mirror.parameters import MirrorParameters
 from tests.machines.machine import PROJECT
 
 PROGRAM = PROJECT / "terraform/modules/node/files/kagemusha_configure.py"
@@ -77,14 +76,3 @@ def test_unavailable_parameter_fails_immediately_with_reason(
         (tmp_path / "parameters.json").write_text(json.dumps({"region": "eu-west-1", file: f"/one/{file}"}))
         with pytest.raises(SystemExit, match=f"kagemusha-configure: /one/{file}: .*{said}"):
             runpy.run_path(str(PROGRAM), run_name="__main__")
-
-
-@pytest.mark.parametrize("knows_key", [True, False])
-def test_comm_path_is_left_out_only_for_a_release_without_that_key(
-    monkeypatch: pytest.MonkeyPatch, knows_key: bool
-) -> None:
-    config = 'tls = true\ncomm_path = "replication"\nport = 1\n'
-    if not knows_key:
-        monkeypatch.delattr(MirrorParameters, "comm_path")
-    written = runpy.run_path(str(PROGRAM))["for_installed_release"](config)
-    assert written == (config if knows_key else "tls = true\nport = 1\n")

@@ -145,21 +145,11 @@ def test_failed_rebuild_of_the_initramfs_is_repeated(monkeypatch: pytest.MonkeyP
     assert "update-initramfs" not in machine.boot()
 
 
-def test_nbdkit_is_installed_only_for_a_package_that_suggests_it(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    machine = FirstBoot(monkeypatch, tmp_path)
-    assert "nbdkit" not in machine.boot()
-    machine.suggests = "mdadm, nbdkit, fence-agents, nftables"
-    assert "apt-get install nbdkit\nkagemusha-configure" in machine.boot()
-
-
-@pytest.mark.parametrize("missing", ["mdadm", "nbdkit", "nginx"])
+@pytest.mark.parametrize("missing", ["mdadm", "nginx"])
 def test_required_package_that_was_skipped_fails_the_boot(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, missing: str
 ) -> None:
-    machine = FirstBoot(monkeypatch, tmp_path, *{"mdadm", "xfsprogs", "nbdkit", "nginx"} - {missing})
-    machine.suggests = "nbdkit"
+    machine = FirstBoot(monkeypatch, tmp_path, *{"mdadm", "xfsprogs", "nginx"} - {missing})
     monkeypatch.setattr(machine.program.Apt, "install", lambda *_: None)
     calls = machine.boot(required=["nginx"]).splitlines()
     assert calls[-1].startswith(f"required package not installed: {missing}. ")
@@ -170,7 +160,6 @@ def test_node_without_mirror_gets_only_its_own_packages_and_disables_their_units
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     machine = FirstBoot(monkeypatch, tmp_path, "kagemusha", "amazon-ssm-agent")
-    machine.suggests = "nbdkit"
     calls = machine.boot(mirror=False, required=["nginx"], disabled=["nginx.service"])
     assert calls.startswith(
         "apt-get update\napt-get install nginx\nsystemctl disable nginx.service\nkagemusha-configure\n"

@@ -41,7 +41,6 @@ from agent.api.reports import (
 )
 from agent.api.reports.balancers import BALANCERS, PoolDetails, PoolReport
 from agent.api.reports.evidence import Evidence as Evidence  # noqa: PLC0414 (part of this interface)
-from agent.core.legacy_text import identify_warning
 from agent.i18n import texts
 from agent.pools.reports import PoolShown
 from agent.system.condition_view import ConditionView
@@ -146,8 +145,7 @@ def warning_conditions(status: StatusReport) -> Iterator[ConditionView]:
         if text in by_text:
             yield by_text[text]
         elif text not in status.notes:
-            node, kind, subject = identify_warning(text, status.node)
-            yield ConditionView(node=node, kind=kind, subject=subject, text=text)
+            yield ConditionView(node=status.node, kind="other", subject="", text=text)
 
 
 def active_balancers(status: StatusReport) -> Iterator[tuple[HierarchyView, ResourceView]]:

@@ -104,7 +104,7 @@ def with_replication(status: StatusReport, mirror: MirrorReport) -> MirrorReport
 
 
 def is_stalled(leg: LegDetails) -> bool:
-    """Return whether writes are waiting for a replica. Older kits also report a stall for a detached one."""
+    """Return whether writes are waiting for a replica."""
     return leg.state == "waiting" and leg.stalled_ms >= LONG_STALL_MS
 
 

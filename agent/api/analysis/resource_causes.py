@@ -117,7 +117,7 @@ def _rank(cause: Cause) -> tuple[int, bool]:
 
 
 def _observe_failures(view: HierarchyView) -> Iterator[Cause]:
-    """Yield the reason of each failure, which stands in until a diagnosis arrives, and for an older agent."""
+    """Yield the reason of each failure, which stands in until a diagnosis arrives."""
     for resource in view.resources:
         for node, state in resource.nodes.items():
             why = state.why if state.state == "OSF" else _read_failure_record(view, resource.tag, node)

@@ -203,7 +203,6 @@ def lacks_arbiter(status: StatusReport, node: str) -> bool:
     """Return whether `node` would need the arbiter's vote for a takeover, and cannot get it."""
     if status.arbiter is None or not status.arbiter.needed:
         return False
-    # An older agent reports only its own access to the arbiter.
     is_local_fault = node == status.node and bool(status.arbiter.trouble)
     return is_local_fault or any(view.name == node and view.lacks_arbiter for view in status.nodes)
 

@@ -25,9 +25,7 @@ def select_standby(
     ready = {standby.node for standby in standbys if standby.ready}
     if is_recheck and not ready:
         ready = {standby.node for standby in standbys if is_ready_for_trial(standby)}
-    return next(
-        (node for node in ranked_standbys(status, require_hierarchy(status, name)) if node in ready), None
-    )
+    return next((node for node in ranked_standbys(require_hierarchy(status, name)) if node in ready), None)
 
 
 def describe_no_standby(hierarchy: HierarchyView, standbys: Sequence[StandbyView]) -> str:
@@ -35,13 +33,9 @@ def describe_no_standby(hierarchy: HierarchyView, standbys: Sequence[StandbyView
     return f"no standby is ready to take over {hierarchy.name}. {describe_unready(hierarchy, standbys)}"
 
 
-def ranked_standbys(status: StatusReport, hierarchy: HierarchyView) -> list[str]:
-    """Return the eligible standbys in the agent's order, or in that of 0.3.0 if the agent reports none."""
-    if hierarchy.ranking is not None:
-        return hierarchy.ranking
-    avoided = [other.owner for other in status.hierarchies if other.name in hierarchy.avoid]
-    eligible = [node for node, state in hierarchy.nodes.items() if state.eligible and node != hierarchy.owner]
-    return sorted(eligible, key=lambda node: (avoided.count(node), hierarchy.nodes[node].priority))
+def ranked_standbys(hierarchy: HierarchyView) -> list[str]:
+    """Return the eligible standbys, best first."""
+    return hierarchy.ranking or []
 
 
 def is_ready_for_trial(standby: StandbyView) -> bool:

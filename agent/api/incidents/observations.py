@@ -154,7 +154,7 @@ def describe_failure(tag: str, node: str, why: str, output: str = "") -> Phrase:
 
 
 def describe_condition(node: str, kind: str, text: str) -> Phrase:
-    """Return the cause of an incident that a condition reports, in a phrase that 0.4.0 can also render."""
+    """Return the cause of an incident that a condition reports."""
     return Phrase({**message("clauses", clauses=[text]), "condition": kind, "node": node})
 
 

@@ -19,7 +19,7 @@ _MAX_CAUSE_LENGTH = 300  # in characters, because Japanese output has no spaces
 
 
 def translate(render: Callable[[str], str]) -> Phrase:
-    """Return a phrase that carries its own text in each language. A release before 0.7.0 shows English."""
+    """Return a phrase that carries its own text in each language."""
     others = {language: render(language) for language in LANGUAGES if language != "en"}
     return Phrase({**message("clauses", clauses=[render("en")]), **others})
 
@@ -94,20 +94,16 @@ def is_about_settings(symptom: Phrase) -> bool:
 
 
 def describe_settings(name: str, symptom: Phrase, why: Phrase) -> Phrase:
-    """Return the sentence that opens an incident about settings, in a form that every release can render."""
+    """Return the sentence that opens an incident about settings."""
     if all(clause["check"] == CheckId.SETTINGS_DIFFER for clause in symptom["clauses"]):
-        return _for_every_release(message("incident-older-settings", name=name, why=why))
-    return _for_every_release(message("incident-other-settings", name=name, why=why))
+        return message("incident-older-settings", name=name, why=why)
+    return message("incident-other-settings", name=name, why=why)
 
 
 def describe_settings_resolution(name: str, length_s: float, why: Phrase) -> Phrase:
     """Return the sentence that resolves an incident about settings."""
     duration = describe_duration(length_s)
-    return _for_every_release(message("incident-settings-back", name=name, duration=duration, why=why))
-
-
-def _for_every_release(sentence: Phrase) -> Phrase:
-    return Phrase({**translate(lambda language: texts(language).render(sentence)), "why": sentence["why"]})
+    return message("incident-settings-back", name=name, duration=duration, why=why)
 
 
 def describe_resolution(

@@ -11,7 +11,7 @@ Invariants:
   after the clients have given up is no such evidence.
 - An open incident hides only the faults of its own kind, and their consequences (`faults`). A fault of
   another kind gets the next ID, and its incident belongs to a series for that kind, which flaps on its own.
-- A fault keeps its ID even if a peer of 0.4.0, which cannot see it, resolves the incident too early.
+- A fault keeps its ID even if a peer that cannot see it resolves the incident too early.
 """
 
 from __future__ import annotations
@@ -47,7 +47,6 @@ from agent.api.reports import StatusReport
 from agent.core.effects import Kind
 from agent.core.output import drop_output, find_output
 from agent.core.phrases import Phrase, message
-from agent.core.protocol_version import FURTHER_INCIDENTS_VERSION
 from agent.notify.incident import Announcement, Subject, Topic, read_announcement
 from agent.storage.notice_log import LoggedNotice
 from agent.system.causes import Cause
@@ -176,11 +175,6 @@ class IncidentTracker:
     def awaits_resolution(self) -> bool:
         """Return whether an outage is open, so that `update` needs the conditions of the other nodes."""
         return any(subject.topic is Topic.OUTAGE and self._is_open(subject) for subject in self._watches)
-
-    @property
-    def _are_peers_current(self) -> bool:
-        """Return whether every voter could repeat any sentence of this release."""
-        return self._status.protocol_version >= FURTHER_INCIDENTS_VERSION
 
     def update(
         self,
@@ -415,9 +409,9 @@ class IncidentTracker:
         if not self._is_open(subject):
             opening = self._open(subject, watch, watch.episode) if watch.episode is not None else None
             yield opening or self._open_for_faults(subject, watch)
-        elif self._are_peers_current and watch.relapse is not None:
+        elif watch.relapse is not None:
             yield self._open(subject, watch, watch.relapse)
-        elif self._are_peers_current:
+        else:
             yield self._open_for_faults(subject, watch)
 
     def _open_for_faults(self, subject: Subject, watch: _Watch) -> Announcement | None:
@@ -428,7 +422,7 @@ class IncidentTracker:
         view = find_hierarchy(self._status, subject.service)
         is_serving = view is not None and service_state(self._status, view) == SERVING
         is_down = self._is_open(Subject(subject.service, Topic.OUTAGE))
-        if not is_serving and not (is_down and self._are_peers_current):
+        if not is_serving and not is_down:
             return None
         causes = [
             fault.why
@@ -477,8 +471,6 @@ class IncidentTracker:
             if not (kinds := classify(why) - list_explained(self._ledger.open_causes(subject))):
                 return None
             why = Phrase({**why, "series": min(kinds).value})
-        # An older voter has no sentence for a standby that is merely not ready.
-        is_certain = is_certain or (subject.topic is Topic.STANDBY and not self._are_peers_current)
         explainer = Explainer(self._status, subject, diagnosis)
         cause = explainer.explain(why)
         describe = partial(
@@ -572,10 +564,10 @@ class IncidentTracker:
         since = min(opening.since_ms / 1_000, episode.since if episode else math.inf)
         length_s = max(0.0, self._status.time - (self._now - watch.changed_at) - since)
         move = self._events.planned_moves.get(opening.service)
-        is_rollback = move is not None and move.rollback_time >= since and self._are_peers_current
+        is_rollback = move is not None and move.rollback_time >= since
         start_node, start_time = self._events.unplanned_starts.get(opening.service, ("", -math.inf))
         has_moved_on = move is not None and start_time >= since and start_node not in watch.seen.nodes
-        has_moved_on = has_moved_on and self._are_peers_current and not opening.is_about_client_path
+        has_moved_on = has_moved_on and not opening.is_about_client_path
 
         def describe(why: Phrase) -> Phrase:
             if is_about_settings and watch.seen.state is State.OK:

@@ -60,7 +60,7 @@ class PoolDetails(msgspec.Struct, frozen=True, kw_only=True):
     """The status of one backend pool, as seen by the load balancer on one node."""
 
     pool: str = ""
-    forward: str = ""  # The pool's key: "proxy", "nat" or "direct". An agent of 0.4.0 does not report it.
+    forward: str = ""  # The pool's key: "proxy", "nat" or "direct".
     members: list[PoolMemberView] = []
     waiting: int = 0  # Queued requests that have not been assigned to a backend yet.
     is_covered: bool = False  # No backend is up, but through `fallback`, another pool serves all clients.

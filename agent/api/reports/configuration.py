@@ -37,18 +37,18 @@ class RefusalView(msgspec.Struct, frozen=True, kw_only=True):
 class ChangeReport(AnswerReport, frozen=True, kw_only=True):
     """The result of a configuration change. `accepted` is true unless the change was rejected."""
 
-    # None for a dry run that was accepted, and in the response of an agent of an earlier release.
+    # None for a dry run that was accepted.
     outcome: Literal["applied", "rejected", "pending"] | None = None
     change: str = ""  # The id for `GET /v1/config/changes/ID`. Empty if the change never started.
     # Each node's state: idle, prepared, committing, awaiting-restart, active, rejected, cancelled or unknown.
     nodes: dict[str, str] = msgspec.field(default_factory=dict)
     # The time that a pending change may take in total. It is 0 if the change waits for an operator.
     timeout_ms: int = 0
-    # The lines of `text` that still apply when the change has ended. None from an agent up to 0.3.0.
+    # The lines of `text` that still apply when the change has ended.
     notes: list[str] | None = None
-    # The reasons of the nodes whose validation has failed. None from an agent up to 0.4.0.
+    # The reasons of the nodes whose validation has failed.
     refusals: list[RefusalView] | None = None
-    # The effects on clients. None except in an accepted dry run, and from an agent up to 0.5.0.
+    # The effects on clients. None except in an accepted dry run.
     interruptions: list[InterruptionView] | None = None
 
 

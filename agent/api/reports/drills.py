@@ -10,8 +10,8 @@ from agent.api.reports.plans import PlannedHierarchy, PlanWanted
 DRILL_HOLD_MS = 10_000
 
 
-class DrillWanted(PlanWanted, omit_defaults=True):
-    """The request body to start a drill. Defaults are omitted, because older agents reject these fields."""
+class DrillWanted(PlanWanted):
+    """The request body to start a drill."""
 
     force: bool = False  # Start the drill even if the cluster would lose quorum.
     back: bool = False  # Return the hierarchies to their original nodes afterwards.

@@ -63,5 +63,5 @@ class PlanReport(msgspec.Struct, frozen=True, kw_only=True):
     # The reason why a node that would take over fails its checks. A command then needs `--force`.
     unready_target: str = ""
     obstacles: str = ""  # The reason why the stop on the owner would fail. A command then needs `--force`.
-    # The effects of a configuration change on clients. None for other events, and from an agent up to 0.5.0.
+    # The effects of a configuration change on clients. None for other events.
     interruptions: list[InterruptionView] | None = None

@@ -84,7 +84,7 @@ class ResourceView(msgspec.Struct, frozen=True, kw_only=True):
     notify_only: bool = False  # A failure is only reported.
     is_address: bool = False  # The resource only directs clients to its node.
     has_footprint: bool = False  # This node knows a port or a process that identifies a script's application.
-    label: str = ""  # The name for display, such as "PostgreSQL (shop-server)". Empty from an older agent.
+    label: str = ""  # The name for display, such as "PostgreSQL (shop-server)".
 
 
 class WaitView(msgspec.Struct, frozen=True, kw_only=True):
@@ -143,7 +143,7 @@ class HierarchyOnNode(msgspec.Struct, frozen=True, kw_only=True):
     lacks_quorum: str = ""
     failed: str | None = None  # The tag of the resource whose failure makes the node ineligible.
     # The result of a standby's last readiness check: "ready" | "not-ready" | "unknown". It is empty on the
-    # owner, and if an agent before 0.4.0 reports no problem.
+    # owner.
     readiness: str = ""
     # The translatable forms of `why_not` and of each entry of `shortfalls`, where they have one.
     why_not_phrase: dict[str, Any] | None = None
@@ -240,7 +240,7 @@ class HealthReport(msgspec.Struct, frozen=True, kw_only=True):
     services: dict[str, str]  # The state of each hierarchy and managed pool.
     problems: list[Problem]  # Worst first.
     quorum: QuorumView | None = None  # None with quorum "none".
-    causes: list[CauseEntry] = []  # Worst first, since 0.7.0. Empty if the cluster is healthy.
+    causes: list[CauseEntry] = []  # Worst first. Empty if the cluster is healthy.
 
 
 class VoteView(msgspec.Struct, frozen=True, kw_only=True):
@@ -272,7 +272,7 @@ class ClientPathView(msgspec.Struct, frozen=True, kw_only=True):
     state: str
     why: str = ""
     returns_to: str | None = None  # On the owner's paths: the former owner, while a return is possible.
-    # The path is unverified because its port listens only on loopback, for another resource. Since 0.7.0.
+    # The path is unverified because its port listens only on loopback, for another resource.
     is_local: bool = False
 
 
@@ -315,9 +315,9 @@ class HierarchyView(msgspec.Struct, frozen=True, kw_only=True):
     authority: AuthorityView | None = None  # None with quorum "none".
     # Nodes whose replicas hold every acknowledged write.
     in_sync: list[str] = msgspec.field(default_factory=list)
-    move: MoveView | None = None  # None if none is known. An owner before 0.4.0 reports none.
+    move: MoveView | None = None  # None if none is known.
     shared_fault: SharedFaultView | None = None
-    verdict: Verdict | None = None  # None in a report from an older agent.
+    verdict: Verdict | None = None  # None until `with_verdicts` has computed it.
     restart: RestartView | None = None  # None unless the owner is reachable and has the restart command.
     maintenance: MaintenanceView | None = None  # None if the hierarchy is not in maintenance.
     # The hierarchies in its `waits_for` that are not in service. A start, also on a standby, waits for them.
@@ -325,7 +325,7 @@ class HierarchyView(msgspec.Struct, frozen=True, kw_only=True):
     avoid: list[str] = msgspec.field(
         default_factory=list
     )  # The hierarchies that it prefers to run apart from.
-    # The eligible standbys, best first, for a move that the owner or an operator starts. None before 0.4.0.
+    # The eligible standbys, best first, for a move that the owner or an operator starts.
     ranking: list[str] | None = None
     takeover_ranking: list[str] | None = None  # The order in which they would replace a lost owner.
     # The addresses and DNS names at which clients reach the service, as far as its resources define them.
@@ -384,18 +384,18 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True):
     breaches: list[PolicyStatus] = []  # Current violations of the health policies that this node supervises.
     conditions: list[ConditionView] = []  # The lasting faults that this node knows of without a query.
     closing_rules: list[str] = []  # Load balancer rules that, while enabled, reject every request.
-    # Whether this node is shutting down or has run `kage leave`. Agents before 0.5.0 do not report it.
+    # Whether this node is shutting down or has run `kage leave`.
     departing: bool | None = None
     removed_by: str = ""  # The peer that reported the removal of this node from the cluster, if any.
     may_be_clone: bool = False  # The host has none of the node's addresses, so it vouches for nothing else.
-    # The lowest protocol version of any node, including those that are down. 0 before 0.5.0.
+    # The lowest protocol version of any node, including those that are down.
     protocol_version: int = 0
     operations: list[OperationRecord] = []  # The guided operations that are running or were interrupted.
-    filesystems: list[FilesystemView] = []  # The protected filesystems and the system disks, since 0.7.0.
-    # What each node has found out about its failing, recovering or waiting resources, since 0.7.0. An entry
+    filesystems: list[FilesystemView] = []  # The protected filesystems and the system disks.
+    # What each node has found out about its failing, recovering or waiting resources. An entry
     # has one node and one resource, and lasts until the fault is over.
     diagnoses: list[Cause] = []
-    aws_setup_command: str = ""  # Empty unless `kage init` has created the cluster on AWS. Since 0.7.0.
+    aws_setup_command: str = ""  # Empty unless `kage init` has created the cluster on AWS.
     separates_output: bool = False  # Every node keeps its applications' output out of its own sentences.
     health: HealthReport | None = None  # None in the response to `GET /v1/status`, which queries no peer.
 
@@ -424,7 +424,7 @@ class ShortfallView(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     problem: str
     remedy: str
     code: str = ""  # The kind of problem, such as "settings-differ". Most problems have none.
-    check: str = ""  # The ID in the table of checks. A node with a release before 0.6.0 reports none.
+    check: str = ""  # The ID in the table of checks.
     needs_operator: bool = False  # The problem is known not to end by itself.
     output: str = ""  # The output of the application, script or check with which `problem` ends.
 

@@ -29,7 +29,6 @@ from agent.api.views.facade import Facade
 from agent.api.views.output import reveal_backends
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit
-from agent.core.protocol_version import OVERRIDE_SYNC_VERSION
 from agent.decoding import decode_json
 from agent.pools.gateways import DOWN
 from agent.system.text import shell_word
@@ -206,10 +205,7 @@ class BalancerEndpoints:
             return answers[0]
         failures = "; ".join(starmap(describe_node_error, missed.items()))
         stored = {command.tag: answer for command, answer in results if answer.accepted}
-        if (
-            any(pool.tag not in stored or _nodes_with_clients(pool) & set(missed) for pool in pool_reports)
-            or self._core.protocol_version() < OVERRIDE_SYNC_VERSION
-        ):
+        if any(pool.tag not in stored or _nodes_with_clients(pool) & set(missed) for pool in pool_reports):
             done = ", ".join(
                 sorted({str(command.node) for command in commands if command.node not in missed})
             )

@@ -313,7 +313,6 @@ class ClusterEndpoints:
             DepartureBody,
             'send {"keep_quorum": true} or no body',
         )
-        # This is a query parameter, because an older agent rejects an unknown field of the body.
         revocable = read_number(request, "revocable", default=int(body.check_targets), minimum=0, maximum=1)
         move = PlannedMove(force=not body.check_targets)
         if reason := (await self._await_check(self._core.check(MoveCause.LEAVE, move))).reason:

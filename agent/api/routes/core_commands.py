@@ -16,7 +16,6 @@ from agent.core.events import Departing
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Command
 from agent.core.phrases import Text, message
-from agent.core.protocol_version import SEQUENCE_VERSION
 from agent.runtime.context import ServiceContext
 from agent.runtime.move_checks import Check, MoveCause
 from agent.runtime.operations.records import OperationRecords
@@ -62,8 +61,7 @@ class CoreCommands:
 
     async def announce_sequence(self, *, up: bool) -> bool:
         """Make the peers cancel the opposite of a start or stop of everything. Return whether any had to."""
-        cluster = self._context.cluster
-        peers = [peer for peer in cluster.alive_peers() if cluster.protocol_version(peer) >= SEQUENCE_VERSION]
+        peers = self._context.cluster.alive_peers()
         return any((await self._context.rpc.call_all(peers, BEGIN_SEQUENCE, up))[0].values())
 
     def log(self, severity: Severity, text: Text) -> None:
@@ -73,10 +71,6 @@ class CoreCommands:
     def log_restore(self, text: Text) -> None:
         """Add the event that a backup has replaced a hierarchy's data."""
         self._context.emit(Kind.DATA_RESTORED, Severity.WARNING, text)
-
-    def protocol_version(self) -> int:
-        """Return the lowest protocol version among the voting nodes, including those that are down."""
-        return self._context.protocol_version
 
     async def check(self, cause: MoveCause, move: PlannedMove) -> Clearance:
         """Run the checks before a planned move or stop. A move without a subject empties this node."""

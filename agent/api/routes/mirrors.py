@@ -266,8 +266,7 @@ class MirrorEndpoints:
         """Enable encrypted replication on each of the mirror's nodes in turn.
 
         The source comes last: it adapts to the targets, and requires encryption once it is switched itself.
-        No node is switched unless all nodes support encryption, because the others would reject a node that
-        runs an older version.
+        No node is switched unless every node has reported its state.
         """
         (report,) = await all_mirrors(self._reports, self._core, mirror.tag)
         encrypted = {
@@ -275,8 +274,8 @@ class MirrorEndpoints:
         }
         if unable := [node for node, enabled in encrypted.items() if enabled is None]:
             rejection = (
-                f"cannot enable encryption: the agent on {' and '.join(unable)} is unreachable or too old. "
-                "Start the agent or install this version there, then retry."
+                f"cannot enable encryption: the agent on {' and '.join(unable)} is unreachable. "
+                "Start the agent, then retry."
             )
             return AnswerReport(accepted=False, text=rejection)
         unencrypted = [node for node, enabled in encrypted.items() if not enabled]

@@ -17,9 +17,7 @@ from agent.api.transport.mistakes import describe_mistake, reject_mistakes
 from agent.api.transport.responses import MAX_HOST_BODY_BYTES, HttpError, decode, read_body, to_json
 from agent.api.views.facade import Facade
 from agent.config.toml.spelling import trim
-from agent.core.ids import NodeId
 from agent.core.phrases import message
-from agent.core.protocol_version import OPERATION_VERSION
 from agent.services.hosts.messages import (
     ConfirmPlan,
     HostReport,
@@ -103,8 +101,6 @@ class ProtectionEndpoints:
             body = decode(msgspec.json.encode(content), PlanBody, _PLAN_HINT)
         except HttpError as error:
             return to_json({"error": error.error, "hint": error.hint, "fields": []}, 400)
-        if mistakes := await self._find_unsupported(body):
-            return reject_mistakes(mistakes, "upgrade that node")
         id_, user = secrets.token_hex(8), current_caller()
         return await self._start(
             body.node, StartPlan(hierarchy="any", id=id_, user=user, command=body.command)
@@ -116,15 +112,6 @@ class ProtectionEndpoints:
         disks = {node: trim(disk) for node, disk in body.disks.items()}
         confirmation = ConfirmPlan(hierarchy="any", id=body.id, user=current_caller(), disks=disks)
         return await self._start(body.node, confirmation)
-
-    async def _find_unsupported(self, body: PlanBody) -> list[Failure]:
-        """Return a failure for each field that the node of a request would not understand."""
-        if not (isinstance(body.command, Protect) and (fields := body.command.later_fields)):
-            return []
-        versions = await self._hosts.protocol_versions()
-        if versions.get(NodeId(body.node), OPERATION_VERSION) >= OPERATION_VERSION:
-            return []
-        return [describe_mistake(field, message("mistake-older-node", node=body.node)) for field in fields]
 
     async def _collect_runs(self) -> dict[str, HostReport]:
         nodes = [view.name for view in self._reports.status().nodes]

@@ -15,7 +15,6 @@ from agent.decoding import convert
 from agent.services.hosts.messages import Protect
 from agent.system.run_record import Failure, Line
 
-# Each parser returns a spelling that a node of 0.5.0 reads too.
 _PARSERS: dict[str, Callable[[str], str]] = {
     "units": trim,
     "name": typed.parse_name,

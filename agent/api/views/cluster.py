@@ -24,7 +24,7 @@ from agent.api.views.quorum import authority_view, is_hold_committed, takeover_q
 from agent.api.views.source import ReportSource
 from agent.config.model import Config
 from agent.config.toml.host_port import HostPort
-from agent.core import legacy_text, reporting
+from agent.core import reporting
 from agent.core.enums import PathState, PeerStanding, Phase, ReadinessState
 from agent.core.ids import NodeId, Tag
 from agent.core.messages import HierarchyReport, Maintenance, ResourceReport
@@ -37,9 +37,7 @@ from agent.core.policy.move_rules import Cause
 from agent.core.policy.placement import UNREACHABLE_PHRASES
 from agent.core.policy.readiness import takeover_cause
 from agent.core.policy.vote_count import arbiter_errors
-from agent.core.protocol_version import READINESS_VERSION, RESTART_VERSION
 from agent.core.state import NodeState, PeerState
-from agent.executor.probe import is_negative_result
 from agent.i18n import in_english
 from agent.runtime.known_shortfalls import KnownProblem
 from agent.system.clock import boottime_ms
@@ -118,9 +116,7 @@ def hierarchy_view(
         owner=register.owner,
         term=register.term,
         held=register.held,
-        restart=None
-        if register.owner is None
-        else _restart_view(node, register.owner, reports.get(register.owner)),
+        restart=None if register.owner is None else _restart_view(reports.get(register.owner)),
         switchback=spec.switchback.value,
         has_new_defaults=True,
         nodes={
@@ -220,8 +216,7 @@ def _readiness_of(
     if state is ReadinessState.NOT_READY or (state is None and problems):
         pending = message("shortfall-pending", name=spec.name)
         return ReadinessState.NOT_READY, problems or [KnownProblem(in_english(pending), pending)]
-    is_older = name != agent.me and node.state.peers[name].vocabulary < READINESS_VERSION
-    return None if is_older else state or ReadinessState.UNKNOWN, []
+    return state or ReadinessState.UNKNOWN, []
 
 
 def _label(config: Config, spec: Hierarchy, tag: Tag) -> str:
@@ -268,9 +263,8 @@ def _move_view(node: Node, spec: Hierarchy, of_owner: HierarchyReport | None) ->
     )
 
 
-def _restart_view(node: Node, owner: NodeId, report: HierarchyReport | None) -> RestartView | None:
-    peer = node.state.peers.get(owner)
-    if report is None or (peer is not None and peer.vocabulary < RESTART_VERSION):
+def _restart_view(report: HierarchyReport | None) -> RestartView | None:
+    if report is None:
         return None
     if (restart := report.restart) is None:
         return RestartView()
@@ -349,9 +343,6 @@ def _awaits_check(config: Config, spec: Hierarchy, node: NodeId, report: Hierarc
         setup = config.resources[tag]
         if not setup.parameters[node].exclusive:
             return False  # An earlier reason would hide a failure of this check.
-        if report.phrase is not None:
-            if report.phrase.get("tag") == tag:
-                return report.phrase.get("id") == "unfit-check-negative"
-        elif reason := legacy_text.tracked_check_reason(report.why_not, tag):
-            return is_negative_result(setup.health_checks[node], reason)
+        if report.phrase is not None and report.phrase.get("tag") == tag:
+            return report.phrase.get("id") == "unfit-check-negative"
     return False

@@ -22,7 +22,7 @@ def find_bystanders(client: AgentClient, name: str) -> BystandersReport:
     """Return the processes that the stop of a hierarchy will terminate, as far as the agent can tell."""
     try:
         return client.bystanders(name)
-    except ApiError:  # The agent may be older. The command's own request reports any other fault.
+    except ApiError:  # The command's own request reports the fault.
         return BystandersReport()
 
 

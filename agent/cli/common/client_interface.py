@@ -97,8 +97,7 @@ def describe_missing_link(name: str, path: PathAddresses, targets: list[HostPort
     choice = "" if targets else ", with hosts outside the cluster that answer through that interface"
     return (
         f"{name} does not fail over if its owner loses only the interface of the comm path "
-        f"{path.name}. Once no node is older than 0.6.0, add this table{choice}:\n"
-        + render_table(name, path, targets).rstrip()
+        f"{path.name}. Add this table{choice}:\n" + render_table(name, path, targets).rstrip()
     )
 
 

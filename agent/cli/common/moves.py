@@ -12,7 +12,6 @@ from agent.cli.common.aborts import AbortWatcher
 from agent.cli.common.goals import Goal, describe_stop_failure, in_service_on, phase_on
 from agent.cli.common.polling import Observation
 from agent.cli.ui.status import describe_failure, is_making_progress
-from agent.core import legacy_text
 
 
 class MoveWatcher:
@@ -209,6 +208,5 @@ def _uses_aws(hierarchy: HierarchyView) -> bool:
 def _recovery(hierarchy: HierarchyView, node: str) -> str:
     """Return a sentence to append that tells how to clear a failure on `node`, or "" if there is none."""
     # A start that was abandoned without a result leaves no failed resource, only the node's failure record.
-    state, tags = hierarchy.nodes[node], [resource.tag for resource in hierarchy.resources]
-    tag = next(iter(failed_on(hierarchy, node)), state.failed) or legacy_text.failed_tag(state.why_not, tags)
+    tag = next(iter(failed_on(hierarchy, node)), hierarchy.nodes[node].failed)
     return f". After you fix the problem, run: kage recover {tag}" if tag else ""

@@ -1,12 +1,11 @@
 """Warns about load balancers that appear to be behind an HTTP proxy but trust none.
 
 The active load balancer's traffic is the best evidence. Without it, as before an upgrade, the hierarchy's
-other resources and the agents' versions decide.
+other resources decide.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -16,19 +15,14 @@ from agent.api.errors import ApiError
 from agent.api.reports.balancers import BALANCERS
 from agent.config.model import Config, ResourceSetup
 from recovery_kits.contract import Finding
-from recovery_kits.haproxy.node_defaults import TRUSTED_PROXIES_VARIABLE, with_node_defaults
+from recovery_kits.haproxy.node_defaults import with_node_defaults
 
 _ELB_KITS = ("target-group", "lb-health")
-_VERSION_THAT_TRUSTS_ALL = re.compile(r"^0\.2\.|\+g7f8967e")  # Without a tag, only the commit identifies it.
 _EFFECT = (
-    "Since 0.3.0, an untrusted proxy's forwarding headers are removed, so backends see the proxy as the "
+    "An untrusted proxy's forwarding headers are removed, so backends see the proxy as the "
     "client, and HTTPS redirects can loop"
 )
-_REMEDY = (
-    "if an ALB, a CDN or another HTTP proxy of yours is in front, list its networks in trusted_proxies; "
-    f"while any node runs 0.2.0, set {TRUSTED_PROXIES_VARIABLE} in /etc/kagemusha/environment on each node "
-    "instead, and restart the upgraded agents"
-)
+_REMEDY = "if an ALB, a CDN or another HTTP proxy of yours is in front, list its networks in trusted_proxies"
 
 
 def find_proxy_warnings(config: Config, socket: Path) -> Iterator[Finding]:
@@ -41,18 +35,15 @@ def find_proxy_warnings(config: Config, socket: Path) -> Iterator[Finding]:
     ]
     if not balancers:
         return
-    observed, versions = _query_agent(AgentClient(socket))
+    observed = _query_agent(AgentClient(socket))
     for spec, setup in balancers:
         elb = [other.tag for other in spec.resources if config.resources[other.tag].kit in _ELB_KITS]
-        older = [node for node in spec.nodes if _VERSION_THAT_TRUSTS_ALL.search(versions.get(node, ""))]
         if source := observed.get(setup.tag):
             evidence = f"appears to be behind a proxy: many requests have X-Forwarded-For, last from {source}"
         elif source is not None or _has_other_proxy_setting(setup):
             continue
         elif elb:
             evidence = f"appears to be behind another load balancer, because of the resource {elb[0]}"
-        elif older:
-            evidence = f"trusts no proxy, and {older[0]} is too old to report whether it is behind one"
         else:
             continue
         yield Finding(f"{setup.tag} {evidence}. {_EFFECT}", _REMEDY, note=True)
@@ -73,12 +64,11 @@ def _has_other_proxy_setting(setup: ResourceSetup) -> bool:
     )
 
 
-def _query_agent(client: AgentClient) -> tuple[Mapping[str, str], Mapping[str, str]]:
-    """Return each active load balancer's `untrusted_proxy` by tag, and each node's version, if known."""
-    observed, versions = dict[str, str](), dict[str, str]()
+def _query_agent(client: AgentClient) -> Mapping[str, str]:
+    """Return each active load balancer's `untrusted_proxy` by tag, if known."""
+    observed = dict[str, str]()
     with suppress(ApiError):
-        versions = {node.name: node.version for node in client.status().nodes}
         for pool in client.pools():
             if pool.owner in pool.nodes and (source := pool.nodes[pool.owner].untrusted_proxy) is not None:
                 observed[pool.tag] = source
-    return observed, versions
+    return observed

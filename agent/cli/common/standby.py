@@ -1,4 +1,4 @@
-"""Applies the agent's rule for the choice of a standby, for plans, drills and older agents."""
+"""Applies the agent's rule for the choice of a standby, for plans and drills."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ __all__ = ["describe_unready", "is_ready_for_trial", "ranked_standbys"]  # Relea
 def best_standby(status: StatusReport, name: str) -> str | None:
     """Return the best eligible standby of a hierarchy, or None if it has none or the name is unknown."""
     hierarchy = find_hierarchy(status, name)
-    return None if hierarchy is None else next(iter(ranked_standbys(status, hierarchy)), None)
+    return None if hierarchy is None else next(iter(ranked_standbys(hierarchy)), None)
 
 
 def choose_standby(client: AgentClient, status: StatusReport, name: str) -> str | None:
     """Return the standby that `kage switchover` would choose, or the best eligible one if none is ready."""
     hierarchy = find_hierarchy(status, name)
-    if hierarchy is None or len(ranked_standbys(status, hierarchy)) < 2:
+    if hierarchy is None or len(ranked_standbys(hierarchy)) < 2:
         return best_standby(status, name)
     return find_ready_standby(client, hierarchy.name)[0] or best_standby(client.status(), name)
 

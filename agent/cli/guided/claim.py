@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from msgspec.structs import replace
 
 from agent.api.client import AgentClient
-from agent.api.errors import ApiError, NotOffered
+from agent.api.errors import ApiError
 from agent.cli import exits
 from agent.cli.guided.outage import REPETITION_VARIABLE, UNKNOWN_RUN
 from agent.cli.guided.steps import StepError
@@ -43,12 +43,7 @@ class Claim:
         self._holder = holder
         self._client = AgentClient(options.socket, TIMEOUT_S)
         self._record: OperationRecord | None = None
-        self.is_supported = True  # An agent before 0.6.0 has no records.
-        try:
-            self.earlier = [record for record in self._client.operations() if record.hierarchy == name]
-        except NotOffered:
-            self.earlier = []
-            self.is_supported = False
+        self.earlier = [record for record in self._client.operations() if record.hierarchy == name]
         self._me, self._planned_from = self._read_state()
         self._resumed = next((record for record in self.earlier if record.node == self._me), None)
         self.withheld = self._resumed.withheld if self._resumed else ()
@@ -61,7 +56,7 @@ class Claim:
         """Raise StepError unless the earlier operations admit a run of one of these kinds."""
         if self._holder is None:
             return
-        had_record = self.is_supported and os.environ.get(REPETITION_VARIABLE, UNKNOWN_RUN) != UNKNOWN_RUN
+        had_record = os.environ.get(REPETITION_VARIABLE, UNKNOWN_RUN) != UNKNOWN_RUN
         if had_record and not self.earlier:
             raise StepError("an operator has already finished or abandoned the command", code=exits.OK)
         for record in self.earlier:
@@ -151,8 +146,6 @@ class Claim:
         self.end()
 
     def _put(self, record: OperationRecord) -> str:
-        if not self.is_supported:
-            return ""
         response = self._client.record_operation(record)
         return "" if response.accepted else response.text
 

@@ -156,7 +156,7 @@ def _render_records(cluster: NewCluster) -> list[str]:
     }
     return [
         *(records.render_setting(key, value) for key, value in values.items() if value),
-        "# A key overrides its comment. Releases before 0.5.0 read only the comments.",
+        "# A key overrides its comment.",
         *(records.render_comment(key, values[key]) for key in (records.PLATFORM, records.VIP) if values[key]),
     ]
 

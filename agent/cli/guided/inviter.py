@@ -7,12 +7,10 @@ The process holds a lock on that file, which is its standard input.
 A node whose name `kage init` derived from its address gets the name of its host when that host joins. The
 node is renamed before the files are sent, and gets its former name back if the host declines them.
 
-A host with release 0.4.0 cannot read the keys of `agent.config.records`. They are deleted before that host
-gets the files, and their comments remain.
-
 Invariants:
 - An invitation is valid only while its file exists and is locked, and for at most `VALID_S`.
 - Each node can join with it once.
+- A host whose release is too old for the cluster gets no files, and causes no change.
 - A node is renamed only while no other host has the configuration and the configuration defines no resource,
   so no vote has been granted under the former name.
 """
@@ -35,7 +33,6 @@ import msgspec
 
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
-from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.cli.common.config_file import AGENT_TIMEOUT_S, load_file
 from agent.cli.guided import units
 from agent.cli.guided.conventions import default_node_name, is_usable_host_name
@@ -46,9 +43,8 @@ from agent.comm.keys import KeyFileError
 from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.config.model import Config
-from agent.config.records import without_redundant_keys
-from agent.config.toml.editor import ConfigEditError
 from agent.core.enums import PeerStanding
+from agent.core.protocol_version import OLDEST_SUPPORTED_VERSION
 from agent.decoding import decode_json
 from agent.system.addresses import is_local
 from agent.system.atomic_file import replace_file
@@ -60,6 +56,10 @@ VALID_S = 3_600
 WITHDRAW_TIMEOUT_S = 60.0
 OFFER_FILE, LOG_FILE = "invitation", "invitation.log"  # In the runtime directory.
 JOINED_FILE = "invited-nodes"  # In the state directory: the addresses that have received the files.
+_TOO_OLD = (
+    "the host cannot join, because its release is older than 0.7.0; nothing was changed. Install this "
+    "node's version of the package there, and run `kage join` again with the same invitation"
+)
 
 _log = logging.getLogger(__name__)
 
@@ -178,30 +178,6 @@ def _rename(config: Config, node: str, name: str, options: Namespace) -> str:
     return name
 
 
-def _readable_text(config: Config, protocol_version: int) -> str:
-    """Return the configuration without its redundant keys if only those are too new for a joining host."""
-    if max(config.new_syntax.values(), default=0) <= protocol_version:
-        return config.text
-    text = without_redundant_keys(config.text)
-    required = max(parse(text, config.source, kits(), None).new_syntax.values(), default=0)
-    return text if required <= protocol_version else config.text
-
-
-def _replace_config(config: Config, text: str, options: Namespace) -> None:
-    """Replace the configuration on every host that has it. Raise StepError if the cluster rejects that."""
-    if has_other_members(options):
-        client = AgentClient(options.socket, APPLIED_WITHIN_S + 5)
-        report = client.apply_config(text, dry_run=False, instead_of=config.text_digest)
-        if not report.accepted:
-            raise StepError(
-                "the host runs an earlier release, and the keys that it cannot read cannot be deleted yet. "
-                f"If this persists, upgrade that host. The cause is: {report.text}"
-            )
-    else:  # This node has no quorum yet, but its agent reloads the file.
-        replace_file(config.source, text.encode())
-    _log.info("Deleted the keys that the joining host's release cannot read. Their comments remain.")
-
-
 def _invite(invitation: Invitation, node: str, address: str, options: Namespace, *, first_name: str) -> str:
     """Try once to give the files to the host at `address`, and return a description of the result.
 
@@ -209,19 +185,17 @@ def _invite(invitation: Invitation, node: str, address: str, options: Namespace,
     """
     try:
         host = request_host_name(invitation, address)
+        if host.protocol_version < OLDEST_SUPPORTED_VERSION:
+            return _TOO_OLD
         is_provisional = first_name == default_node_name(ip_address(address))
         config = load_file(options.config, options.socket)
-        text = _readable_text(config, host.protocol_version)
-        if host.accepted and text != config.text:
-            _replace_config(config, text, options)
-            config = load_file(options.config, options.socket)
         name = _rename(config, node, host.text, options) if is_provisional and host.accepted else node
-        response = send_bundle(invitation, address, name, options, preview_text="" if host.accepted else text)
+        response = send_bundle(invitation, address, name, options)
         if not response.accepted and is_provisional:
             _rename(load_file(options.config, options.socket), name, first_name, options)
     except OSError as error:
         return describe_error(error, invitation.port)
-    except (ApiError, ConfigEditError, ConfigError, KeyFileError, StepError) as error:
+    except (ApiError, ConfigError, KeyFileError, StepError) as error:
         return str(error)
     if response.accepted:
         replace_file(

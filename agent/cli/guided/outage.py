@@ -33,7 +33,7 @@ from agent.system.text import PROGRESS_VARIABLE
 
 PREFIX = "kagemusha-resume"
 REPETITION_VARIABLE = "KAGE_REPETITION"  # The repeated command finds the ID of the killed run here.
-UNKNOWN_RUN = "1"  # The value that a command before 0.6.0 sets.
+UNKNOWN_RUN = "1"  # Its value if the killed run had no ID.
 POLL_INTERVAL_S = 1.0
 
 

@@ -69,7 +69,7 @@ class Cluster:
         status, view = self._status(node)
         hint = f"run `kage status` on {node}"
         if status.health is None:
-            raise LabError(f"the agent on {node} is too old to report its health", "upgrade its package")
+            raise LabError(f"the agent on {node} does not report its health", hint)
         stale = [name for name in self._lab.nodes if name not in view.in_sync]
         if stale and any(resource.replicated for resource in view.resources):
             text = f"the mirror is not in sync on {' and '.join(stale)}"

@@ -111,7 +111,7 @@ def _wait_until_drained(client: AgentClient, options: Namespace) -> int:
         return exits.OK
     print_error(
         f"no load balancer reports the progress of the drain of {options.member}",
-        "the drain has ended, or an agent is too old; `kage pools` shows the current state",
+        "the drain may have ended; `kage pools` shows the current state",
     )
     return exits.REFUSED
 

@@ -50,7 +50,6 @@ def create(options: Namespace) -> int:
         if code := prepare_disks(client, options, mirror, keep_own=options.overwrite):
             return code
         body = {"node": options.node, "mkfs": options.mkfs, "overwrite": options.overwrite}
-        # Send this key only when needed, because older agents do not know it.
         body |= {"lose_writes_of": lose_writes_of} if lose_writes_of else {}
         response = client.ask_mirror(options.tag, "create", body)
         if not response.accepted:
@@ -105,7 +104,6 @@ def activate_first_replica(client: AgentClient, options: Namespace, lose_writes_
     if mirror.in_sync:
         body = {"node": node, "lose_writes_of": list(dict.fromkeys([*mirror.in_sync, *lose_writes_of]))}
         return _activate_replica(client, options, "force", body)
-    # Send lose_writes_of only when needed, because older agents do not know it.
     body = {"node": node} | ({"lose_writes_of": lose_writes_of} if lose_writes_of else {})
     return _activate_replica(client, options, "begin", body)
 

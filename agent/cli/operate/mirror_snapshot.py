@@ -306,7 +306,7 @@ def _stayed_in_sync(client: AgentClient, before: Sequence[MirrorReport], node: s
 def _advance_generations(client: AgentClient, mirrors: Sequence[MirrorReport]) -> None:
     """Make the replicas newer than their snapshots, so that a volume from one is recognized as restored."""
     for mirror in mirrors:
-        with suppress(ApiError):  # The backup is valid anyway, and an older agent lacks the subcommand.
+        with suppress(ApiError):  # The backup is valid anyway.
             client.ask_mirror(mirror.tag, "advance-generation")
 
 

@@ -46,7 +46,7 @@ def show_switchover_plan(options: Namespace) -> int:
         raise ApiError(f"no standby is eligible to take over {name}", f"`kage ready {name}` shows why")
     ready, standbys = find_ready_standby(client, name)
     following = {standby.node for standby in standbys if _awaits_settings(standby)}
-    ready = ready or next((node for node in ranked_standbys(status, hierarchy) if node in following), None)
+    ready = ready or next((node for node in ranked_standbys(hierarchy) if node in following), None)
     report = client.plan(PlanWanted(event=options.event, name=str(options.name), node=ready or best))
     if ready is None and not report.unready_target:
         refusal = describe_no_standby(hierarchy, standbys)

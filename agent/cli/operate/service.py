@@ -8,7 +8,6 @@ from __future__ import annotations
 import sys
 from argparse import Namespace
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
@@ -20,10 +19,9 @@ from agent.api.analysis.lookup import (
     require_hierarchy,
     stopped_resources,
 )
-from agent.api.analysis.standby import describe_no_standby, ranked_standbys
+from agent.api.analysis.standby import ranked_standbys
 from agent.api.analysis.verdict import verdict_headline
 from agent.api.client import AgentClient
-from agent.api.errors import NotOffered
 from agent.api.reports import AnswerReport, HierarchyView, MoveReport, StatusReport
 from agent.api.reports.commands import SwitchoverReport
 from agent.cli import exits
@@ -40,7 +38,6 @@ from agent.cli.common.kills import KillReporter
 from agent.cli.common.move_drain import DrainReporter
 from agent.cli.common.moves import MoveWatcher
 from agent.cli.common.polling import Observation, Waiter, WaitResult
-from agent.cli.common.standby import find_ready_standby
 from agent.cli.operate import service_all
 from agent.cli.ui.terminal import describe_refusal, print_error, print_json, print_line
 
@@ -82,31 +79,19 @@ def switch_over(options: Namespace) -> int:
             )
             return refuse(options, reason, "run `cd /` in that shell and repeat the command, or add --force")
         bystanders.warn(endangered)
-    eligible, moves = ranked_standbys(status, hierarchy), MoveWatcher(client, status)
+    eligible, moves = ranked_standbys(hierarchy), MoveWatcher(client, status)
     node = options.node or (eligible[0] if eligible and options.force else None)
     if node is not None:
         response = client.bring_in_service(name, node, force=options.force)
     else:
-        node, response = _move_to_best_standby(client, hierarchy)
+        response = client.switch_over(hierarchy.name, term=hierarchy.term)
+        node = response.node
     if node is None:
         hint = f"`kage ready {name}` shows the remedies"
         if eligible and not (isinstance(response, SwitchoverReport) and response.is_barred):
             hint += f"; to move it anyway, run: kage switchover {name} --node {eligible[0]}"
         return refuse(options, response.text, hint)
     return run_steps(client, options, [Step(name, lambda: response, moves.arrival(name, node))])
-
-
-def _move_to_best_standby(client: AgentClient, hierarchy: HierarchyView) -> tuple[str | None, AnswerReport]:
-    """Request a switchover, and return the chosen standby, if any, and the response."""
-    with suppress(NotOffered):  # An agent of 0.4.0 or earlier cannot choose.
-        response = client.switch_over(hierarchy.name, term=hierarchy.term)
-        return response.node, response
-    node, standbys = find_ready_standby(client, hierarchy.name)
-    if node is None:
-        return None, AnswerReport(accepted=False, text=describe_no_standby(hierarchy, standbys))
-    if node == hierarchy.owner:
-        return None, AnswerReport(accepted=False, text=f"{hierarchy.name} has just been moved off {node}")
-    return node, client.bring_in_service(hierarchy.name, node)
 
 
 def start(options: Namespace) -> int:
@@ -278,17 +263,8 @@ def await_result(client: AgentClient, options: Namespace, response: AnswerReport
     return run_steps(client, options, [Step(options.name, lambda: response, goal)])
 
 
-def run_steps(
-    client: AgentClient,
-    options: Namespace,
-    steps: Sequence[Step],
-    *,
-    undo: Callable[[WaitResult], WaitResult] | None = None,
-) -> int:
-    """Run the steps in order until one fails, print the outcome of the last one, and return the exit code.
-
-    If the first step definitely fails, `undo` reverts it and amends its result.
-    """
+def run_steps(client: AgentClient, options: Namespace, steps: Sequence[Step]) -> int:
+    """Run the steps in order until one fails, print the outcome of the last one, and return the exit code."""
     awaited = set[str]()
 
     def evaluate(goal: Goal, hierarchy: HierarchyView) -> Observation:
@@ -309,8 +285,6 @@ def run_steps(
             result = await_hierarchy(Waiter.from_options(options), client, step.name, drain.evaluate)
             drain.report()
             kills.report()
-            if undo is not None and step is steps[0] and not (result.reached or result.timed_out):
-                result = undo(result)
             took_s += result.took_s
             result = replace(result, took_s=took_s)
         succeeded = response.accepted and (result is None or result.reached)

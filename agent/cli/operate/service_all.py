@@ -7,30 +7,24 @@ from __future__ import annotations
 
 from argparse import Namespace
 
-from agent.api.analysis.sequence import Sequence, StatusView
 from agent.api.client import AgentClient
-from agent.api.errors import ApiError, NotOffered
+from agent.api.errors import ApiError
 from agent.api.reports import MoveReport
 from agent.api.reports.commands import SequenceReport
 from agent.cli import exits
 from agent.cli.common.kills import KillReporter
 from agent.cli.common.polling import NO_RESPONSE, Observation, Waiter
 from agent.cli.ui.terminal import print_error, print_json, print_line
-from agent.pools.reports import PoolShown
 
 
 class _Watcher:
-    """Requests a sequence and prints its progress. For an agent of 0.4.0 or earlier, it runs the sequence."""
+    """Requests a sequence and prints its progress."""
 
     def __init__(self, options: Namespace, *, up: bool) -> None:
         self._client, self._timeout_ms = AgentClient(options.socket), options.timeout
         self._up, self._do, self._quiet = up, "start" if up else "stop", options.json
-        self._printed, self._local = 0, None
-        try:
-            self._report = self._client.begin_sequence(self._do, timeout_ms=self._timeout_ms)
-        except NotOffered:
-            self._local = Sequence(self._client.together(), up=up, timeout_ms=self._timeout_ms)
-            self._report = self._local.report()
+        self._printed = 0
+        self._report = self._client.begin_sequence(self._do, timeout_ms=self._timeout_ms)
 
     def run(self) -> int:
         """Poll until each operation has finished or failed, and return the exit code."""
@@ -53,18 +47,6 @@ class _Watcher:
 
     def _fetch(self) -> SequenceReport:
         client = self._client
-        if self._local is not None:
-            views: list[StatusView] = [*client.status().hierarchies, *client.run_pools()]
-            order = client.together() if self._local.needs_order(views) else None
-            for view in self._local.advance(views, order):
-                if isinstance(view, PoolShown):
-                    response = client.order_pool(view.name, self._do, with_all=not self._up)
-                elif self._up:
-                    response = client.bring_in_service(view.name)
-                else:
-                    response = client.take_out_of_service(view.name, with_all=True)
-                self._local.record(view.name, response)
-            return self._local.report()
         try:
             return client.sequence(self._report.id)
         except NO_RESPONSE:
@@ -81,8 +63,7 @@ class _Watcher:
 
     def _interrupt(self) -> None:
         try:
-            if self._local is None:
-                self._report = self._client.sequence(self._report.id, cancel=True)
+            self._report = self._client.sequence(self._report.id, cancel=True)
         except ApiError as error:
             print_error(f"the agent may continue with the remaining work: {error.text}")
         self._report_unfinished("interrupted")

@@ -26,7 +26,6 @@ from agent.cli.common.goals import (
     phase_on,
 )
 from agent.cli.common.polling import Observation
-from agent.cli.operate.legacy_restart import restart_in_two_steps
 from agent.cli.operate.service import Step, not_running_hint, note_shared_name, refuse, run_steps
 from agent.cli.ui.status import describe_failure
 
@@ -45,8 +44,6 @@ def restart(options: Namespace) -> int:
         return refuse(options, f"{name} is stopped", f"to start it, run: kage start {name}")
     if obstacle := _obstacle(status, hierarchy, is_whole=len(tags) == len(hierarchy.resources)):
         return refuse(options, *obstacle)
-    if hierarchy.restart is None:
-        return restart_in_two_steps(client, options, status=status, hierarchy=hierarchy, tags=tags)
     if options.timeout is not None:
         options.timeout *= 2  # The option is the time for the stop, and again for the start.
     send = partial(client.restart, hierarchy.name, tag)

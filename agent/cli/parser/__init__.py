@@ -15,7 +15,7 @@ from argparse import ArgumentParser, Namespace
 from collections.abc import Iterable, Sequence
 from functools import cache
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from agent import version
 from agent.cli import exits
@@ -65,29 +65,6 @@ _SUGGESTIONS = {  # The commonly guessed names of each subcommand or action.
     "events": ("history",),
     "init": ("setup", "create"),
 }
-_BACKUP_OPTIONS = {"--copy-backups-to", "--restore-from", "--with-backups"}
-# The options of each subcommand that begin like an option of an earlier release. An abbreviation that fits
-# both keeps its earlier meaning. tests/released/test_external_interface.py finds a missing entry.
-_NEWER_OPTIONS = {
-    "aws": {"--create-endpoint", "--create-role", "--dns-name", "--notify", "--second-path"}
-    | _BACKUP_OPTIONS,
-    "config": {"--detach-data"},
-    "drill": {"--skip-in-maintenance"},
-    "events": {"--here", "--severity", "--since"},
-    "ready": {"--copy", "--from"},
-    "recover": {"--state-dir"},
-    "iam-policy": {"--vpc", "--with-snapshots", *_BACKUP_OPTIONS},
-    "init": {"--notify", "--second-path"},
-    "join": {"--no-start", "--start"},
-    "keygen": {"--drop-new"},
-    "mirror": {"--copy-to", "--hierarchy"},
-    "protect": {"--data", "--dns-name", "--elastic-ip", "--name", "--target-group", "--test"}
-    | {"--export", "--mirror-path", "--use-local-data", "--follow", "--no-follow", *_BACKUP_OPTIONS},
-    "start": {"--hierarchy", "--node"},
-    "status": {"--check"},
-    "stop": {"--all", "--hierarchy"},
-    "timeline": {"--here", "--since"},
-}
 
 
 class _ShowVersion(argparse.Action):
@@ -111,12 +88,6 @@ class _Parser(ArgumentParser):
             suggestion = suggest(value, choices) or f"; `{self.prog} --help` lists the choices"
             raise argparse.ArgumentError(None, f'unknown {action.metavar.lower()} "{value}"{suggestion}')
         super()._check_value(action, value)
-
-    def _get_option_tuples(self, option_string: str) -> list[Any]:
-        """Return the options that an abbreviation can mean, preferring those of earlier releases."""
-        matches = super()._get_option_tuples(option_string)
-        newer = _NEWER_OPTIONS.get(self.prog.removeprefix("kage ").partition(" ")[0], ())
-        return [match for match in matches if match[1] not in newer] or matches
 
 
 class _MainParser(_Parser):

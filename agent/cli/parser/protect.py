@@ -110,11 +110,6 @@ def _protect(commands: CommandGroup) -> None:
         "(default: ask on a terminal, otherwise no)",
     )
     parser.add_argument(
-        "--standby",
-        action="store_true",
-        help="only stop and disable this node's own instance; needed while an agent is older than 0.4.0",
-    )
-    parser.add_argument(
         "--test",
         action="store_true",
         help="end with a switchover to a standby and back, which interrupts the service twice",

@@ -22,8 +22,6 @@ from agent.cli import exits
 from agent.cli.common.kills import KillReporter
 from agent.cli.common.polling import NO_RESPONSE, Observation, Waiter
 from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line, print_response
-from agent.core import legacy_text
-from agent.core.protocol_version import DATA_CHECK_SINCE
 from agent.system.data_overrides import DATA_OVERRIDES, DETACH_DATA
 from agent.system.text import sanitize
 
@@ -113,9 +111,8 @@ def follow_change(options: Namespace, first: ChangeReport, started_at: float) ->
     if report.outcome == "rejected":
         return report
     # A restarted agent no longer has the warnings and notes of the first response.
-    earlier = legacy_text.change_notes(first.text, list(first.nodes)) if first.notes is None else first.notes
     lines = report.text.splitlines()
-    notes = [line for line in earlier if line not in lines]
+    notes = [line for line in first.notes or () if line not in lines]
     return msgspec.structs.replace(
         report, text="\n".join([*lines, *notes]), notes=[*(report.notes or ()), *notes]
     )
@@ -169,9 +166,6 @@ def rollback(options: Namespace) -> int:
         return exits.REFUSED
     if not options.dry_run:
         _await_commit(client, options)
-    is_unchecked = not options.use_outdated_mirror and client.status().protocol_version < DATA_CHECK_SINCE
-    if is_unchecked and _report_outdated_mirrors(client, version):
-        return exits.REFUSED
     if DETACH_DATA not in read_overrides(options) and _report_deleted_services(client, version):
         return exits.REFUSED
     return apply_config_text(options, version.text, name=f"version {version.number}")
@@ -193,23 +187,6 @@ def _report_deleted_services(client: AgentClient, version: VersionView) -> bool:
     return bool(detached)
 
 
-def _report_outdated_mirrors(client: AgentClient, version: VersionView) -> bool:
-    """Check a rollback on behalf of agents before 0.6.0, and return whether an error was printed."""
-    from agent.config.records import find_outdated_mirrors  # noqa: PLC0415 (slow to load)
-
-    versions = client.versions()
-    later = [other.text for other in versions[versions.index(version) + 1 :]]
-    outdated = find_outdated_mirrors(version.text, later)
-    for name, node in outdated.items():
-        print_error(
-            f"version {version.number} would run {name} on its mirror, which lacks everything that was "
-            f"written since `kage unprotect` moved the data to {node}; nothing was changed",
-            f"to keep the current data, run `kage protect` on {node}. To return to the mirror's data "
-            "nevertheless, add --use-outdated-mirror",
-        )
-    return bool(outdated)
-
-
 def _await_commit(client: AgentClient, options: Namespace) -> None:
     """Wait while the nodes commit a change, because they refuse another one until then.
 
@@ -223,7 +200,7 @@ def _await_commit(client: AgentClient, options: Namespace) -> None:
         )
 
     waiter = Waiter.from_options(options, "the rollback has not begun", interval_s=POLL_INTERVAL_S)
-    with suppress(ApiError):  # There has been no change, or the agent is too old to report it.
+    with suppress(ApiError):  # There has been no change.
         waiter.until(lambda: client.config_change("latest"), evaluate)
 
 

@@ -144,19 +144,16 @@ def _print_quorum_notes(config: Config, node: str) -> None:
         )
 
 
-def send_bundle(
-    invitation: Invitation, address: str, node: str, options: Namespace, *, preview_text: str = ""
-) -> AnswerReport:
+def send_bundle(invitation: Invitation, address: str, node: str, options: Namespace) -> AnswerReport:
     """Send the configuration and key to `kage join` at `address`, and return its response.
 
-    A dry run receives `preview_text`, if it is given, in place of the configuration. Raise OSError if the
-    transfer is not possible yet, for example because `kage join` is not listening.
+    Raise OSError if the transfer is not possible yet, for example because `kage join` is not listening.
     """
     config = _load_active_config(options)
     with _connect(invitation, address) as connection:
         if not is_preview(connection):
             return _call(connection, node, create_bundle(config, options.state_dir), AnswerReport)
-        preview = Preview(preview_text or config.text, keys.load(config.key_file).ids)
+        preview = Preview(config.text, keys.load(config.key_file).ids)
         _call(connection, node, msgspec.json.encode(preview), AnswerReport)
     raise JoinProtocolError("the invited host has only made a dry run")
 

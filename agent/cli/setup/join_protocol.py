@@ -97,7 +97,7 @@ class Invitation:
 class HostIntroduction(AnswerReport, frozen=True, kw_only=True):
     """The response to the request for a host's name, which is in `text`. A dry run does not accept it."""
 
-    protocol_version: int = 4  # Releases before 0.5.0 do not send it.
+    protocol_version: int = 0  # A host that does not send it is too old to join.
 
 
 class Preview(msgspec.Struct, frozen=True):
@@ -108,7 +108,7 @@ class Preview(msgspec.Struct, frozen=True):
 
 
 def is_preview(connection: ssl.SSLSocket) -> bool:
-    """Return whether a connection belongs to a dry run. Releases before 0.4.0 never negotiate that."""
+    """Return whether a connection belongs to a dry run."""
     return connection.selected_alpn_protocol() == _PREVIEW_PROTOCOL
 
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import time
 from argparse import Namespace
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
@@ -13,20 +12,16 @@ from agent.api.analysis.event_filter import (
     CLOCK_SKEW_S,
     MAX_LIMIT,
     HistoryQuery,
-    decode_cursor,
-    encode_cursor,
 )
 from agent.api.client import AgentClient
-from agent.api.errors import NotOffered, Unreachable
-from agent.api.reports import EventView, HistoryReport
+from agent.api.errors import Unreachable
+from agent.api.reports import EventView
 from agent.cli import exits
 from agent.cli.common.history_options import filter_from_options, warn_about_gaps
 from agent.cli.ui.language import language
 from agent.cli.ui.screen import Cell, Page, Row, Screen
 from agent.cli.ui.terminal import print_error, print_json, print_json_line
 from agent.i18n import texts
-
-FetchHistory = Callable[[HistoryQuery], HistoryReport]
 
 POLL_INTERVAL_S = 0.5
 STYLES = {"warning": "yellow", "alarm": "bold red"}
@@ -36,13 +31,7 @@ def show_events(options: Namespace) -> int:
     """Run `kage events`: show the most recent events, oldest first, and then new ones with `--follow`."""
     client, screen = AgentClient(options.socket), Screen.for_stdout()
     query = filter_from_options(options, options.limit)
-    fetch: FetchHistory = client.history
-    try:
-        report = fetch(query)
-    except NotOffered:
-        print_error("the local agent is an older version, so only the events of this node are shown")
-        fetch = partial(_fetch_local_history, client)
-        report = fetch(query)
+    report = client.history(query)
     warn_about_gaps(report.nodes)
     if report.left_out and query.limit == MAX_LIMIT:
         print_error(
@@ -58,7 +47,7 @@ def show_events(options: Namespace) -> int:
         )
     _print(report.events, screen, json=options.json)
     if options.follow:
-        _follow(fetch, screen, replace(query, after=report.after, limit=MAX_LIMIT), json=options.json)
+        _follow(client, screen, replace(query, after=report.after, limit=MAX_LIMIT), json=options.json)
     return exits.OK
 
 
@@ -74,18 +63,6 @@ def events_page(events: Sequence[EventView]) -> Page:
         page.append(Row(_line(event, unordered=event.time - max(others, default=0.0) < CLOCK_SKEW_S)))
         newest[event.node] = event.time
     return page
-
-
-def _fetch_local_history(client: AgentClient, query: HistoryQuery) -> HistoryReport:
-    """Fetch only the local node's events, for an older agent that has no cluster-wide history endpoint."""
-    newest = max(decode_cursor(query.after).values(), default=0)
-    events = client.events(query.limit, newest)
-    return HistoryReport(
-        events=[event for event in events if query.matches_event(event)],
-        left_out=0,
-        nodes=[],
-        after=encode_cursor({event.node: event.id for event in events}) or query.after,
-    )
 
 
 def _line(event: EventView, *, unordered: bool) -> tuple[Cell, ...]:
@@ -105,13 +82,13 @@ def _line(event: EventView, *, unordered: bool) -> tuple[Cell, ...]:
     )
 
 
-def _follow(fetch: FetchHistory, screen: Screen, query: HistoryQuery, *, json: bool) -> None:
+def _follow(client: AgentClient, screen: Screen, query: HistoryQuery, *, json: bool) -> None:
     """Poll for new events and print them until Ctrl-C, retrying while the agent is unreachable."""
     unreachable = False
     while True:
         time.sleep(POLL_INTERVAL_S)
         try:
-            report = fetch(query)
+            report = client.history(query)
         except Unreachable as exc:
             if not unreachable:
                 print_error(f"{exc.text}; retrying until the agent responds", exc.hint)

@@ -24,7 +24,7 @@ from agent.api.analysis.health import (
 from agent.api.analysis.lookup import require_hierarchy
 from agent.api.analysis.verdict import verdict_sentence
 from agent.api.client import AgentClient
-from agent.api.errors import ApiError, NotOffered
+from agent.api.errors import ApiError
 from agent.api.reports import EventView, HierarchyView, StatusReport, TimelineReport, WholeStatus
 from agent.api.reports.mirrors import MirrorReport
 from agent.cli import exits
@@ -170,11 +170,8 @@ def _filter_hierarchy(report: StatusReport, name: str | None) -> StatusReport:
 
 def _fetch_details_page(client: AgentClient, screen: Screen, hierarchy: HierarchyView) -> Page:
     query = HistoryQuery(of=hierarchy.name, limit=RECENT_EVENT_COUNT)
-    try:
-        events = client.history(query).events
-        moves = client.all_timelines(replace(query, limit=1)).timelines
-    except NotOffered:
-        events, moves = [], []
+    events = client.history(query).events
+    moves = client.all_timelines(replace(query, limit=1)).timelines
     return hierarchy_page(hierarchy, moves, events, width=screen.width, bar="█" if screen.terminal else "#")
 
 

@@ -7,8 +7,7 @@ from argparse import Namespace
 from collections.abc import Sequence
 
 from agent.api.client import AgentClient
-from agent.api.errors import NotOffered
-from agent.api.reports import TimelineReport, TimelinesReport, TimelineStep
+from agent.api.reports import TimelineReport, TimelineStep
 from agent.cli import exits
 from agent.cli.common.history_options import filter_from_options, warn_about_gaps
 from agent.cli.ui.language import language
@@ -25,11 +24,7 @@ def show_timelines(options: Namespace) -> int:
     """Run `kage timeline`: show the cluster's most recent failovers and switchovers, newest first."""
     client, screen = AgentClient(options.socket), Screen.for_stdout()
     query = filter_from_options(options, options.last)
-    try:
-        report = client.all_timelines(query)
-    except NotOffered:
-        local = [timeline for timeline in client.timelines(query.limit) if query.matches_timeline(timeline)]
-        report = TimelinesReport(timelines=local, nodes=[])
+    report = client.all_timelines(query)
     timelines = report.timelines
     warn_about_gaps(report.nodes)
     if options.json:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from agent.cli.ui.step_wording import TERMINAL_STEPS
 from agent.core.phrases import Phrase, map_values
 from agent.i18n import Texts, in_english, texts
-from agent.system.run_record import FIRST_TOPICS, TOPICS, Line
+from agent.system.run_record import TOPICS, Line
 from agent.system.text import sanitize
 
 # A row of the plan's overview, or "detail" for a sentence that cannot change the operator's answer.
@@ -55,9 +55,7 @@ def to_line(text: str) -> Line:
     """Convert any string."""
     if isinstance(text, Sentence):
         line = Line(text=in_english(text.phrase), phrase=text.phrase)
-        if text.topic in FIRST_TOPICS:
-            return replace(line, topic=text.topic)
-        return replace(line, later_topic=text.topic) if text.topic in TOPICS else line
+        return replace(line, topic=text.topic) if text.topic in TOPICS else line
     return Line(text=sanitize(text))
 
 

@@ -101,7 +101,6 @@ class InstancesTable:
             "approval. Defaults to `answer_within` if that is set, and to 15 minutes otherwise.",
             ge=1_000,
             le=DAY_MS,
-            extra={"since": 3},
         ),
     ] = None
     answer_within_ms: Annotated[
@@ -122,7 +121,6 @@ class InstancesTable:
             "resources' `restore` timeouts, plus 30 seconds.",
             ge=1_000,
             le=DAY_MS,
-            extra={"since": 3},
         ),
     ] = None
 

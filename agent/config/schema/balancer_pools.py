@@ -125,7 +125,7 @@ class PoolTable:
         Meta(
             description="The VPCs in which `members_by` discovers backends. Defaults to the VPC of the node. "
             "Matching instances in other VPCs are excluded, with a warning.",
-            extra={"since": 3, "safe": True},
+            extra={"safe": True},
         ),
     ] = ()
     fallback: Annotated[
@@ -133,7 +133,7 @@ class PoolTable:
         Meta(
             description="The pool that serves this pool's clients while all of its backends are down or "
             "drained. It must have the same `protocol`, and may have a fallback of its own.",
-            extra={"since": 4, "safe": True},
+            extra={"safe": True},
         ),
     ] = None
     drained: Annotated[
@@ -152,7 +152,6 @@ class PoolTable:
         Meta(
             description="The protocol of the backends. Use `tcp` for anything other than HTTP, such as SQL. "
             "`udp` requires `forward` and `check_port`.",
-            extra={"values_since": {"udp": 4}},
         ),
     ] = "http"
     forward: Annotated[
@@ -161,14 +160,12 @@ class PoolTable:
             description="The way in which traffic reaches the backends. With `proxy`, connections end at "
             "HAProxy. With `nat` and `direct`, the kernel forwards TCP or UDP packets over IPv4, and "
             "connections survive a failover. `direct` needs one Ethernet segment, which a VPC does not have.",
-            extra={"since": 4},
         ),
     ] = "proxy"
     http_version: Annotated[
         Literal["1.1", "2"],
         Meta(
             description="The HTTP version of the requests to the backends. gRPC requires `2`.",
-            extra={"since": 3},
         ),
     ] = "1.1"
     send_proxy: Annotated[
@@ -176,7 +173,6 @@ class PoolTable:
         Meta(
             description="The version of the PROXY protocol with which the load balancer passes the client's "
             "address to the backends. Health checks use it too.",
-            extra={"since": 3},
         ),
     ] = None
     balance: Annotated[
@@ -210,7 +206,7 @@ class PoolTable:
         tuple[_CookieAttribute, ...],
         Meta(
             description='The attributes of the cookie that `affinity = "active"` sets.',
-            extra={"since": 3, "safe": True},
+            extra={"safe": True},
         ),
     ] = ()
     affinity_timeout_ms: Annotated[
@@ -221,7 +217,6 @@ class PoolTable:
             "`client` affinity, and to the lifetime of the cookie with `active`.",
             ge=1_000,
             le=14 * DAY_MS,
-            extra={"since": 3},
         ),
     ] = None
     affinity_mask: Annotated[
@@ -231,7 +226,6 @@ class PoolTable:
             "share a backend. Defaults to 32.",
             ge=1,
             le=32,
-            extra={"since": 3},
         ),
     ] = None
     affinity_mask_ipv6: Annotated[
@@ -240,7 +234,6 @@ class PoolTable:
             description="The equivalent of `affinity_mask` for IPv6 clients. Defaults to 128.",
             ge=1,
             le=128,
-            extra={"since": 3},
         ),
     ] = None
     weights: Annotated[
@@ -306,7 +299,6 @@ class PoolTable:
             "another one.",
             ge=100,
             le=DAY_MS,
-            extra={"since": 3},
         ),
     ] = 4_000
     keep_alive_timeout_ms: Annotated[
@@ -316,7 +308,6 @@ class PoolTable:
             "the load balancer's own `pool` applies to all of its clients.",
             ge=1,
             le=DAY_MS,
-            extra={"since": 3},
         ),
     ] = 10_000
     cut_sessions: Annotated[
@@ -325,7 +316,6 @@ class PoolTable:
             description="Whether the open connections of a backend are closed when it is marked down. "
             "Otherwise it only receives no new requests. Defaults to true for TCP and UDP, and to "
             "false for HTTP.",
-            extra={"since": 3},
         ),
     ] = None
     drain_session_timeout_ms: Annotated[
@@ -335,7 +325,6 @@ class PoolTable:
             "sessions then go to other backends.",
             ge=0,
             le=DAY_MS,
-            extra={"since": 3},
         ),
     ] = round(SESSION_TIMEOUT_S * 1_000)
     drain_request_timeout_ms: Annotated[
@@ -345,7 +334,6 @@ class PoolTable:
             "backend may be stopped.",
             ge=1_000,
             le=DAY_MS,
-            extra={"since": 3},
         ),
     ] = round(REQUEST_TIMEOUT_S * 1_000)
     slow_start_ms: Annotated[
@@ -364,7 +352,6 @@ class PoolTable:
             "is not set, nothing is cached.",
             ge=4,
             le=1_024,
-            extra={"since": 4},
         ),
     ] = None
     cache_paths: Annotated[
@@ -372,7 +359,7 @@ class PoolTable:
         Meta(
             description="The paths whose responses are the same for all users. Only for these does the cache "
             "also serve requests that have cookies. A trailing `*` matches any suffix.",
-            extra={"since": 4, "safe": True},
+            extra={"safe": True},
         ),
     ] = ()
     tls_authority: Annotated[
@@ -396,7 +383,6 @@ class PoolTable:
         Meta(
             description="The type of health check that the load balancer sends to each backend. "
             "Defaults to `protocol`, or to `tcp` for UDP. `grpc` calls the standard gRPC health service.",
-            extra={"values_since": {"grpc": 3}},
         ),
     ] = None
     check_port: Annotated[
@@ -405,7 +391,6 @@ class PoolTable:
             description="The TCP port to which health checks connect. Defaults to the port of each backend.",
             ge=1,
             le=65_535,
-            extra={"since": 4},
         ),
     ] = None
     check_interval_ms: Annotated[
@@ -414,7 +399,6 @@ class PoolTable:
             description="The interval between the health checks of a backend.",
             ge=100,
             le=DAY_MS,
-            extra={"since": 3},
         ),
     ] = 2_000
     check_timeout_ms: Annotated[
@@ -424,7 +408,6 @@ class PoolTable:
             "the whole check must finish within `check_interval`.",
             ge=100,
             le=DAY_MS,
-            extra={"since": 3},
         ),
     ] = None
     check_fall: Annotated[
@@ -434,7 +417,6 @@ class PoolTable:
             "connections for clients, after which a backend is down.",
             ge=1,
             le=100,
-            extra={"since": 3},
         ),
     ] = 3
     check_rise: Annotated[
@@ -443,7 +425,6 @@ class PoolTable:
             description="The number of consecutive passed health checks after which a backend is up.",
             ge=1,
             le=100,
-            extra={"since": 3},
         ),
     ] = 2
     check_service: Annotated[
@@ -452,7 +433,7 @@ class PoolTable:
             description="The service whose status a `grpc` health check requests. Defaults to the whole "
             "server.",
             examples=["shop.Orders"],
-            extra={"since": 3, "safe": True},
+            extra={"safe": True},
         ),
     ] = None
     check_path: Annotated[
@@ -479,7 +460,6 @@ class PoolTable:
         Meta(
             description="Additional headers of an HTTP or gRPC health check, each as `NAME: VALUE`.",
             max_length=_MAX_CHECK_HEADERS,
-            extra={"since": 4},
         ),
     ] = ()
     check_body: Annotated[
@@ -726,11 +706,6 @@ class PoolTable:
     def named_members(self) -> list[PoolMember]:
         """Return the backends in `members` that are given by a DNS name."""
         return [member for member in self.each_member() if member.is_named]
-
-
-def is_named_member(text: str) -> bool:
-    """Return whether a valid entry of `members` has a DNS name instead of an IP address."""
-    return _parse_member(text).is_named
 
 
 def _name_of(text: str) -> str:

@@ -74,7 +74,6 @@ class HealthTable:
             "its arguments; no shell is used. It runs every 10 s on each node that runs the service, as the "
             "agent's user, with `KAGE_SERVICE` and `KAGE_NODE` set.",
             min_length=1,
-            extra={"since": 4},
         ),
     ] = None
     command_above: Annotated[
@@ -82,7 +81,6 @@ class HealthTable:
         Meta(
             description="The policy is violated if the number that `command` prints stays above this value "
             "for `duration`.",
-            extra={"since": 4},
         ),
     ] = None
     lasting_ms: Annotated[

@@ -136,7 +136,6 @@ class HealthCheckTable:
             "switchover allows 502 and 504 for at least 90 s.",
             ge=100,
             le=86_400_000,
-            extra={"since": 4},
         ),
     ] = None
     fall: Annotated[

@@ -76,7 +76,6 @@ class RuleTable:
         tuple[_Cookie, ...],
         Meta(
             description="Match only requests with one of these cookies, given as `NAME` or `NAME=VALUE`.",
-            extra={"since": 3},
         ),
     ] = ()
     methods: Annotated[
@@ -108,7 +107,7 @@ class RuleTable:
         Meta(
             description="The tags of the load balancers that use the rule. By default, all HTTP load "
             "balancers use it. A TCP load balancer must be listed.",
-            extra={"since": 3, "safe": True},
+            extra={"safe": True},
         ),
     ] = ()
     on: Annotated[

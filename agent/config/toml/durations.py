@@ -7,14 +7,14 @@ from typing import Final
 
 DAY_MS = 86_400_000
 
-# The units that every release reads, ordered from the largest to the smallest.
+# The units in which durations are written, ordered from the largest to the smallest.
 _UNIT_MS = {"h": 3_600_000, "min": 60_000, "s": 1_000, "ms": 1}
 _ACCEPTED_UNIT_MS = {**_UNIT_MS, "m": 60_000, "d": DAY_MS}
 _DECIMALS: Final = 9
 _PART = rf"([0-9]{{1,9}}(?:\.[0-9]{{1,{_DECIMALS}}})?) ?(ms|min|m|s|h|d)"
 _DURATION = re.compile(rf"{_PART}(?: ?{_PART})*")
 _MAX_COUNT = 999_999_999  # The largest number before a unit.
-_PORTABLE = re.compile(r"[0-9]{1,9}(ms|s|min|h)")
+_NORMALIZED = re.compile(r"[0-9]{1,9}(ms|s|min|h)")
 _EXAMPLES_MS = (2_000, 300_000, 3_600_000, DAY_MS, 250)  # In the order of preference.
 
 
@@ -42,7 +42,7 @@ def _scale(count: str) -> int:
 
 
 def format_duration(ms: int) -> str:
-    """Format a non-negative number of milliseconds exactly, in the largest unit that every release reads."""
+    """Format a non-negative number of milliseconds exactly, in the largest unit up to hours."""
     unit = next(unit for unit, unit_ms in _UNIT_MS.items() if ms % unit_ms == 0 and (ms or unit == "s"))
     if unit == "ms" and ms > _MAX_COUNT:
         return f"{ms // 1_000}s{ms % 1_000}ms"
@@ -54,14 +54,9 @@ def describe_duration(ms: int) -> str:
     return f"{ms // DAY_MS}d" if ms > DAY_MS and ms % DAY_MS == 0 else format_duration(ms)
 
 
-def to_portable(text: str) -> str:
-    """Return a duration in a spelling that every release reads. Raise ValueError if the text is invalid."""
-    return text if _PORTABLE.fullmatch(text) else format_duration(parse_duration(text))
-
-
-def has_days(value: object) -> bool:
-    """Return whether a TOML value is a duration with the unit "d"."""
-    return isinstance(value, str) and "d" in value and _DURATION.fullmatch(value) is not None
+def normalize_duration(text: str) -> str:
+    """Return a duration as one number with one unit up to hours. Raise ValueError if the text is invalid."""
+    return text if _NORMALIZED.fullmatch(text) else format_duration(parse_duration(text))
 
 
 def find_examples(minimum: int = 0, maximum: int | None = None) -> list[str]:

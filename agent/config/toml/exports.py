@@ -74,7 +74,7 @@ def parse_export_option(text: str) -> list[tuple[str, str]]:
 
 
 def normalize_export_option(text: str) -> str:
-    """Return a typed export as a value of `--export` that 0.5.0 reads. Raise InvalidValueError."""
+    """Return a typed export as a normalized value of `--export`. Raise InvalidValueError."""
     pairs = parse_export_option(text)
     return f"{pairs[0][0]}={','.join(client for _, client in pairs)}"
 

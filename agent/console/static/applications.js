@@ -26,10 +26,8 @@ const allRuns = (model) => Object.entries(model.runs ?? {}).flatMap(([node, { ru
 
 /** Start a plan or a run, and show it. Resolve to a rejection for a form with these `fields`, or to null. */
 async function start(model, action, body, fields) {
-  const { error, runs, ...response } = await fetchReport(model, `/v1/protection/${action}`, body);
+  const { error, runs, mistakes } = await fetchReport(model, `/v1/protection/${action}`, body);
   if (error) {
-    // An agent before 0.6.0 names only the fields.
-    const mistakes = response.mistakes ?? response.fields?.map((field) => ({ field, is_malformed: true, cause: { text: error } }));
     return mistakes?.length ? toRejection(mistakes, fields) : { error };
   }
   latestRequest++; // The response to an earlier poll would lack the new run.
@@ -83,7 +81,7 @@ function protectFields(model, node, command) {
 function ProtectForm({ model, node, command = {} }) {
   const fields = protectFields(model, node, command);
   const submit = ({ node: chosen, erase_unrecognised: erases, ...values }) => {
-    const isFilled = (value) => value !== false && value.trim?.() !== ""; // An older node rejects a newer option, even an empty one.
+    const isFilled = (value) => value !== false && value.trim?.() !== ""; // An empty entry leaves the option unset.
     const entries = Object.entries(values).filter(([, value]) => isFilled(value)).map(([key, value]) => [key, value.filter?.(isFilled) ?? value]);
     const isDisk = ([key]) => key.startsWith("disk-");
     const disks = Object.fromEntries(entries.filter(isDisk).map(([key, disk]) => [key.slice("disk-".length), disk]));
@@ -118,7 +116,7 @@ const Opener = ({ model, kind = "btn", disabled, label, name, ...dialog }) => ht
 
 function RunWithActions({ model, run, isBusy }) {
   const { node, state, is_plan: isPlan } = run;
-  const command = { ...run.command, ...run.later_fields };
+  const command = { ...run.command, ...run.later_fields }; // An agent of 0.7.0 reports some options in `later_fields`.
   const reopen = { model, node, command, disabled: isBusy, Box: command.verb === "protect" ? ProtectForm : UnprotectForm };
   const labelOf = (key) => protectFields(model, node, {}).find((field) => field.key === key)?.label;
   return html`<${Run} model=${model} run=${run} labelOf=${labelOf}>

@@ -1,7 +1,7 @@
 // The entries of `health.causes`, one for each fault. The agent determines them, and `kage status` prints the same sentences.
 import { catalogue, t, verdictText } from "./words.js";
 
-/** Return the entries, worst first. An older agent reports none, and a guest receives none. */
+/** Return the entries, worst first. A guest receives none. */
 export const causes = (status) => status.health?.causes ?? [];
 
 const isHierarchy = (status, service) => status.hierarchies.some(({ name }) => name === service);

@@ -47,8 +47,6 @@ function ClientEffect({ name, interruptions, prediction = {} }) {
 }
 
 function ClientEffects({ plan }) {
-  // The page may be connected to the console of a node that runs an earlier release.
-  if (!plan.interruptions) return html`<${Predictions} plan=${plan} />`;
   const names = new Set([...plan.interruptions.map(({ name }) => name), ...plan.hierarchies.map(({ hierarchy }) => hierarchy)]);
   return html`${[...names].map((name) => html`<${ClientEffect} key=${name} name=${name} interruptions=${plan.interruptions.filter((item) => item.name === name)}
     prediction=${plan.hierarchies.find(({ hierarchy }) => hierarchy === name)} />`)}<${Predictions} plan=${{ ...plan, hierarchies: [] }} />`;

@@ -11,7 +11,7 @@ export const isReachable = (node) => ["self", "alive"].includes(node?.standing);
 /** Return the state of a comm path to `node`: "up", "down" or, because an absent node says nothing about the network, "unknown". */
 export const pathState = (node, path) => (isReachable(node) ? path.state : "unknown");
 
-/** Return the current problems, worst first. An older agent reports no health state. */
+/** Return the current problems, worst first. */
 export const problems = (status) => status.health?.problems ?? [];
 
 /** Return the text that completes "NAME is ...". */

@@ -10,9 +10,8 @@ import { t } from "./words.js";
 const STATES = { up: "isp", starting: "busy", stopping: "busy", down: "osu", failed: "osf", lost: "unknown" };
 const MODES = ["automatic", "supervised", "manual"];
 const percent = (fraction) => (fraction === null ? "–" : `${Math.round(fraction * 100)} %`);
-// An older agent still reports the last measurements of an unreachable worker, which are not shown.
-const cpuText = ({ state, cpu }) => percent(state === "lost" ? null : cpu);
-const memoryText = ({ state, memory_free_mib: free }) => (state === "lost" || free === null ? "–" : `${free} MiB`);
+const cpuText = ({ cpu }) => percent(cpu);
+const memoryText = ({ memory_free_mib: free }) => (free === null ? "–" : `${free} MiB`);
 const up = (pool) => pool.instances.filter(({ state }) => state === "up");
 
 function sentence(pool) {

@@ -18,7 +18,7 @@ export function legViews({ status, mirrorsOutdated }, mirror) {
   const responds = (node) => isReachable(status.nodes.find(({ name }) => name === node));
   if (!hierarchy?.nodes[mirror.owner] || hierarchy.owner !== mirror.owner || !responds(mirror.owner)) return [];
   return (mirror.nodes[mirror.owner]?.details?.legs ?? []).map((leg) => {
-    const { state, tone } = mirror.nodes[leg.node]?.replication ?? { state: leg.state, tone: "unknown" }; // An older agent does not assess it.
+    const { state, tone } = mirror.nodes[leg.node]?.replication ?? { state: leg.state, tone: "unknown" };
     const text = legText(leg, state);
     const isOutdated = mirrorsOutdated || (tone === "ok" && !(responds(leg.node) && hierarchy.in_sync.includes(leg.node)));
     return isOutdated && tone !== "unknown" ? { leg, state: "unknown", text: t("topo-last-known", { text }) } : { leg, state: tone, text };

@@ -54,7 +54,7 @@ function clientPathTexts(status, { client_paths: paths = [] }) {
 
 function quorumText({ quorum: mode, health }) {
   if (mode === "none") return t("quorum-none");
-  const quorum = health?.quorum; // An older agent does not report it.
+  const quorum = health?.quorum;
   return quorum && (quorum.reachable >= quorum.needed ? t("quorum-held", quorum) : html`${shape("osf")} <b>${t("quorum-lost", quorum)}</b>`);
 }
 

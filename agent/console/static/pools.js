@@ -38,7 +38,7 @@ function Rule({ model, name, on }) {
     ${model.canOperate && [[true, "switch-on"], [false, "switch-off"]].map(([enable, textId]) => html`<button type="button" class="btn" key=${textId} disabled=${on === enable} onClick=${setRule(enable)}>${t(textId)}<span class="vh"> ${name}</span></button>`)}</div>`;
 }
 
-const optionalDuration = (ms) => (Number.isFinite(ms) ? duration(ms) : "–"); // An older agent omits some durations.
+const optionalDuration = (ms) => (Number.isFinite(ms) ? duration(ms) : "–");
 // The text of each column of the request classes, by the catalogue id of its title.
 const CLASS_COLUMNS = {
   importance: (view) => view.importance ?? "–",

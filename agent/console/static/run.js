@@ -18,7 +18,7 @@ const Text = ({ line }) => {
 };
 const Lines = ({ lines, kind }) => html`<ul class=${kind}>${lines.map((line, index) => html`<li key=${index}><${Text} line=${line} /></li>`)}</ul>`;
 
-/** Return the id of the text that sums a run up. A node before 0.6.0 has no record, and reports only how its command has ended. */
+/** Return the id of the text that sums a run up. Without a record, only the end of its command is known. */
 function summarize({ state, record, is_plan: isPlan }) {
   if (isPlan) return state;
   if (!record) return state === "failed" ? "ended" : state;

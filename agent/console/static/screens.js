@@ -49,16 +49,12 @@ function Leg({ model, tag, leg, state, text }) {
 
 const diskName = (mirror, node) => [node, mirror.nodes[node].details?.disk.path].filter(Boolean).join(":");
 
-const CONFIRMATION_VERSION = 6; // An agent with an earlier protocol version rejects the field `confirmation`.
-
 /** Render the form of a subcommand that erases a disk. The administrator types the names of the node and the disk, which the agent checks. */
 function EraseForm({ model, mirror, node, verb, fields: others = [], toBody = () => ({}), children }) {
   const disk = diskName(mirror, node);
   const fields = [...others, { key: "confirmation", value: "", required: true, label: t("type", { word: disk }) }];
   const submit = async ({ confirmation, ...values }) => {
-    const agentChecks = model.status.protocol_version >= CONFIRMATION_VERSION;
-    if (!agentChecks && confirmation.trim() !== disk) return { errors: { confirmation: t("field-invalid") } };
-    const body = { node, ...toBody(values), ...(agentChecks && { confirmation }) };
+    const body = { node, ...toBody(values), confirmation };
     const { accepted, text, error, mistakes } = await fetchReport(model, `/v1/mirrors/${encodeURIComponent(mirror.tag)}/${verb}`, body);
     if (mistakes) return toRejection(mistakes, fields);
     return accepted ? model.showResult(text) : { error: error ?? text };

@@ -17,7 +17,7 @@ export const spaceAdvice = ({ filesystems = [] }, isWanted = () => true) => file
   command: isCurrent && (phrase?.id === "inodes-low" ? sh`du -x --inodes --max-depth=2 ${path}` : sh`du -xh --max-depth=2 ${path}`),
 }));
 
-/** Return the rows as [catalogue id, value]. Without `hierarchy`, there are only the system disks. An older agent reports nothing. */
+/** Return the rows as [catalogue id, value]. Without `hierarchy`, there are only the system disks. */
 export function spaceFacts({ filesystems = [], time }, hierarchy) {
   const list = (name) => {
     const views = filesystems.filter((view) => view.hierarchy === name);

@@ -84,21 +84,12 @@ def execute(request: GuidedRequest, state_dir: Path) -> list[GuidedRun]:
             for path in plan_dir.glob("kage.*"):
                 path.unlink()
             _start(plan_dir.rename(run_dir), request, command)
-        return [_for_any_release(run) for run in map(_describe, (plan_dir, run_dir)) if run]
+        return [run for run in map(_describe, (plan_dir, run_dir)) if run]
 
 
 def find_mistyped_disks(plan: GuidedRun, typed: Mapping[str, str]) -> dict[str, str]:
     """Return each node's disk that a plan formats, unless the user has typed its name."""
     return {node: disk for node, disk in plan.disks.items() if trim(typed.get(node, "")) != trim(disk)}
-
-
-def _for_any_release(run: GuidedRun) -> GuidedRun:
-    if isinstance(run.command, Unprotect):
-        return run
-    later = run.command.later_fields
-    return replace(
-        run, command=replace(run.command, **dict.fromkeys(later, msgspec.UNSET)), later_fields=later
-    )
 
 
 def _require_idle(state_dir: Path) -> None:

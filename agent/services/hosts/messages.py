@@ -48,21 +48,21 @@ class Inspect(Request, frozen=True, kw_only=True, tag="inspect"):
 
 
 class Measure(Request, frozen=True, kw_only=True, tag="measure"):
-    """A request to determine the size of the directories. An agent before 0.6.0 rejects it."""
+    """A request to determine the size of the directories."""
 
 
 class ListSockets(Request, frozen=True, kw_only=True, tag="list-sockets"):
-    """A request to determine where the units listen. An agent before 0.7.0 rejects it."""
+    """A request to determine where the units listen."""
 
     address: str  # The virtual IP address at which clients expect them.
 
 
 class ListDisks(Request, frozen=True, kw_only=True, tag="list-disks"):
-    """A request to list the EBS volumes that hold no recognised data. An agent of 0.4.0 rejects it."""
+    """A request to list the EBS volumes that hold no recognised data."""
 
 
 class Survey(Request, frozen=True, kw_only=True, tag="survey"):
-    """A request to list the units, network devices and free disks. An agent of 0.4.0 rejects it."""
+    """A request to list the units, network devices and free disks."""
 
 
 class PrepareMirror(Request, frozen=True, kw_only=True, tag="prepare-mirror"):
@@ -99,7 +99,7 @@ class Delegate(Request, frozen=True, kw_only=True, tag="delegate"):
     destroys: bool = False  # Run `kage cluster destroy --this-node` instead.
     dry_run: bool = False
     keep_address: bool = False
-    user: str | msgspec.UnsetType = msgspec.UNSET  # Agents before 0.6.0 reject this field.
+    user: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class Protect(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="verb", tag="protect"):
@@ -121,12 +121,6 @@ class Protect(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field
     backup_every: Name | msgspec.UnsetType = msgspec.UNSET
     copy_backups_to: Name | msgspec.UnsetType = msgspec.UNSET
 
-    @property
-    def later_fields(self) -> dict[str, Any]:
-        """Return the fields that are set, and that an agent before 0.6.0 rejects."""
-        names = ("use_local_data", "follow", "backup_every", "copy_backups_to")
-        return {name: value for name in names if (value := getattr(self, name)) is not msgspec.UNSET}
-
 
 class Unprotect(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="verb", tag="unprotect"):
     """The arguments of `kage unprotect`."""
@@ -136,7 +130,7 @@ class Unprotect(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_fie
 
 
 class StartPlan(Request, frozen=True, kw_only=True, tag="start-plan"):
-    """A request to start a dry run. An agent of 0.4.0 rejects it, and also the next two."""
+    """A request to start a dry run."""
 
     id: Name
     user: str
@@ -184,10 +178,9 @@ class GuidedRun(msgspec.Struct, frozen=True, kw_only=True):
     output: str = ""
     progress: str = ""  # The text that a terminal would show on the progress line.
     disks: dict[str, str] = {}  # The disk that the plan formats on each node.
-    # An agent before 0.6.0 reports none of the following.
     record: RunRecord | None = None
     progress_line: Line | None = None
-    later_fields: dict[str, Any] = {}  # A report moves these out of `command`, so that any agent can read it.
+    later_fields: dict[str, Any] = {}  # The options that an agent of 0.7.0 reports outside `command`.
 
 
 class UnitState(msgspec.Struct, frozen=True, kw_only=True):
@@ -214,7 +207,7 @@ class DiskState(msgspec.Struct, frozen=True, kw_only=True):
     path: str  # A name that survives a reboot, if the disk has one.
     size_bytes: int
     is_blank: bool
-    is_instance_store: bool = False  # An agent of 0.4.0 does not report this.
+    is_instance_store: bool = False
 
 
 class DataSize(msgspec.Struct, kw_only=True):
@@ -238,17 +231,16 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     coverage: Coverage | None = None  # The result of `ListSockets`.
     free_disks: list[DiskState] = []  # The result of `ListDisks` and `Survey`.
     unit_names: list[str] = []  # The applications' services, for `Survey`.
-    running_units: list[str] = []  # Those of `unit_names` that run. An agent before 0.6.0 reports none.
+    running_units: list[str] = []  # Those of `unit_names` that run.
     devices: dict[str, list[str]] = {}  # The IP addresses of each network device, for `Survey`.
-    # The path to which `Prepare` would move each inspected directory. An agent of 0.4.0 reports none.
+    # The path to which `Prepare` would move each inspected directory.
     places: dict[str, str] = {}
-    host_name: str = ""  # The name of the inspected host. An agent of 0.4.0 reports none.
-    accounts: dict[str, int] = {}  # The local users and groups, if units were inspected. 0.4.0 reports none.
-    occupied: list[str] = []  # The former mount points that have files after `Retire`. 0.4.0 reports none.
+    host_name: str = ""  # The name of the inspected host.
+    accounts: dict[str, int] = {}  # The local users and groups, if units were inspected.
+    occupied: list[str] = []  # The former mount points that have files after `Retire`.
     has_unfinished_move: bool = False  # `kage protect` has begun to move this host's data to the mirror.
     guards: list[str] = []  # The files of the start guards that remain after `Retire`.
     exit_code: int | None = None  # The result of `Delegate`, or None while its command runs.
     output: str = ""
     runs: list[GuidedRun] = []  # The result of `StartPlan`, `ConfirmPlan` and `ListRuns`.
-    outdated: list[str] = []  # The nodes whose agents are not known to support requests and start guards.
-    protocol_version: int = 0  # The lowest of all nodes and workers. Agents before 0.6.0 report none.
+    protocol_version: int = 0  # The lowest of the voters, which `kage` of 0.7.0 reads.

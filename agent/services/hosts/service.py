@@ -15,8 +15,6 @@ from msgspec.structs import replace
 
 from agent.comm.rpc import Method, PeerUnavailableError, json_of
 from agent.core.ids import NodeId
-from agent.core.protocol_version import CURRENT_VERSION, HOST_REQUEST_VERSION
-from agent.reconfig.validation import PROTOCOL_VERSION
 from agent.runtime.context import ServiceContext
 from agent.services.hosts.messages import (
     TIMEOUT_S,
@@ -45,14 +43,12 @@ class HostService:
         context.rpc.register(HOST, self._handle)
 
     async def submit(self, node: NodeId, request: HostRequest) -> HostReport:
-        """Have `node` execute a request. An inspection of this node also lists the outdated nodes."""
+        """Have `node` execute a request. An inspection of this node also has the protocol version."""
         if node == self._context.me:
             report = await self._handle(request)
             if not isinstance(request, Inspect):
                 return report
-            versions = await self.protocol_versions()
-            outdated = [name for name, version in versions.items() if version < HOST_REQUEST_VERSION]
-            return replace(report, outdated=outdated, protocol_version=min(versions.values()))
+            return replace(report, protocol_version=self._context.protocol_version)
         if node not in self._context.peers:
             return HostReport(error=f"{node} is not a voting node", hint="`kage node list` lists the nodes")
         try:
@@ -71,14 +67,6 @@ class HostService:
                 return node, HostReport(error=f"{node} did not respond within {SURVEY_TIMEOUT_S:g} s")
 
         return dict(await asyncio.gather(*map(submit_one, nodes)))
-
-    async def protocol_versions(self) -> dict[NodeId, int]:
-        """Return the protocol version that each node, including each worker, is known to support."""
-        context = self._context
-        versions, silent = await context.rpc.call_all(context.config.guests, PROTOCOL_VERSION, None)
-        versions |= dict.fromkeys(silent, max(context.config.new_syntax.values(), default=0))
-        versions |= {node: context.cluster.protocol_version(node) for node in context.peers}
-        return versions | {context.me: CURRENT_VERSION}
 
     async def _handle(self, request: HostRequest) -> HostReport:
         try:

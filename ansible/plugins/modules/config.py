@@ -137,7 +137,7 @@ def describe_conflict(*, has_record: bool) -> str:
 
 def find_interrupted(plan: dict[str, Any]) -> list[str]:
     """Return the running services that the report of `kage plan` interrupts."""
-    names = [item["name"] for item in plan.get("interruptions") or ()]  # 0.5.0 does not report these.
+    names = [item["name"] for item in plan.get("interruptions") or ()]
     names += [
         item["hierarchy"]
         for item in plan["hierarchies"]

@@ -191,8 +191,6 @@ def main() -> None:
     if options.get("mirror"):  # Without this option, a dry run expects that an operator will confirm.
         options = {"erase_unrecognised": "", **options}
     fixed = [key for key, kit in KITS_BY_FIXED_OPTION.items() if kit in kits]
-    if "systemd" in kits and status["version"].startswith(("0.4.", "0.5.")):
-        fixed.append("check")  # These releases refuse a check that differs in any key.
     options, plan = make_plan(module, options, fixed)
     if not (steps := [step for step in plan["steps"] if not step["done"]]):
         warn_of_standbys(module, name)

@@ -2,7 +2,7 @@
 
 Invariants:
 - A node's agent may stop only while every other voter's agent runs and votes.
-- The evidence comes from reports that 0.5.0 also gives, and that work between different releases.
+- The evidence comes from reports that the previous release also gives, because an upgrade mixes both.
 """
 
 from __future__ import annotations

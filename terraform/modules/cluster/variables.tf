@@ -371,7 +371,7 @@ variable "api_timeouts" {
 }
 
 variable "notices" {
-  description = "The kinds of event that the nodes send to the SNS topic. Use the kind incident for a pager, which needs release 0.4.0 or later. An empty list sends every warning and alarm."
+  description = "The kinds of event that the nodes send to the SNS topic. Use the kind incident for a pager. An empty list sends every warning and alarm."
   type        = list(string)
   default     = []
   nullable    = false
@@ -394,7 +394,7 @@ variable "announcements" {
 }
 
 variable "periodic_dry_runs" {
-  description = "Whether the agents prove their EC2 permissions periodically, with dry runs that CloudTrail records as write events. false sets aws.dry_runs to on-demand, and needs release 0.5.0 or later."
+  description = "Whether the agents prove their EC2 permissions periodically, with dry runs that CloudTrail records as write events. false sets aws.dry_runs to on-demand."
   type        = bool
   default     = true
 }

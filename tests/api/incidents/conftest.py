@@ -1,4 +1,4 @@
-"""The pager, and a voter of an earlier release."""
+"""The pager, and a voter of the previous release."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ from msgspec.structs import replace
 
 from agent.api.incidents import reporter
 from agent.api.views.facade import Facade
+from agent.core.protocol_version import OLDEST_SUPPORTED_VERSION
 from agent.notify import notifier
 from agent.notify.incident import Announcement
 from agent.storage.notice_log import encode_notice
 from tests.api.incidents.test_incidents import Pager
-from tests.released.checkout import ROOT, release_environment
+from tests.released.checkout import PREVIOUS_RELEASE, ROOT, release_environment
 
 
 @pytest.fixture
@@ -29,11 +30,11 @@ def pager(monkeypatch):
 
 @pytest.fixture
 def released_voter(monkeypatch):
-    """Return a function that lets a release decide about a node's incidents, and returns their texts."""
+    """Return a function that lets that release decide about a node's incidents, and returns their texts."""
 
-    def install(commit, node, *, protocol_version):
+    def install(node):
         argv = [sys.executable, "-P", ROOT / "tests/released/incident_voter.py"]
-        environment = release_environment(commit)
+        environment = release_environment(PREVIOUS_RELEASE)
         voter = stack.enter_context(
             subprocess.Popen(argv, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         )
@@ -72,7 +73,7 @@ def released_voter(monkeypatch):
             Facade,
             "status",
             lambda facade, **options: replace(
-                real_status(facade, **options), protocol_version=protocol_version
+                real_status(facade, **options), protocol_version=OLDEST_SUPPORTED_VERSION
             ),
         )
         return said

@@ -1,4 +1,4 @@
-"""Tests that the pager and the reports show the outage that a client sees, also beside a voter of 0.4.0."""
+"""Tests that the pager and the reports show the outage that a client sees, also beside an older voter."""
 
 from __future__ import annotations
 
@@ -217,8 +217,8 @@ def test_late_answer_at_new_owner_lengthens_switchover(pager, answers):
 
 @pytest.fixture
 def old_voter(released_voter):
-    """Let the code of 0.4.0 decide about b's incidents, and return the texts of its announcements."""
-    return released_voter("05dac57c", "b", protocol_version=4)
+    """Let the previous release decide about b's incidents, and return the texts of its announcements."""
+    return released_voter("b")
 
 
 def test_stall_that_ends_in_failover_has_one_id_with_old_voter(pager, frozen, old_voter):
@@ -248,7 +248,7 @@ def test_old_voter_finishes_stall_of_dead_owner_and_numbers_on(pager, frozen, ol
     assert not any("{" in text for text in old_voter)
 
 
-@pytest.mark.parametrize("stand_in", ["0.4.0", "current"])
+@pytest.mark.parametrize("stand_in", ["previous", "current"])
 def test_stall_keeps_its_id_if_peer_stands_in_for_owner(pager, frozen, request, stand_in):
     async def scenario(cluster):
         pager.cut_off.add("a")
@@ -261,12 +261,11 @@ def test_stall_keeps_its_id_if_peer_stands_in_for_owner(pager, frozen, request, 
     async def report_failing_pager(host):
         host.agent.conditions.set(notifier.Kind.DESTINATION_FAILED, "other", "no route")
 
-    if stand_in == "0.4.0":
+    if stand_in == "previous":
         request.getfixturevalue("old_voter")
     run(scenario)
     assert pager.states == ONE_PAIR
-    # Release 0.4.0 cannot see the stall, and resolves it as soon as it has repeated the opening.
-    assert stand_in == "0.4.0" or pager.messages[1].took_ms > 36_000
+    assert pager.messages[1].took_ms > 36_000
 
 
 def test_possible_clone_reports_only_its_doubt(pager, monkeypatch):

@@ -203,24 +203,6 @@ def test_problem_that_a_switchover_reveals_has_the_time_of_planned_work(pager, f
     assert pager.lines == []
 
 
-@pytest.mark.parametrize("older", ["a", "b"])
-def test_fault_after_planned_work_is_paged_once_beside_older_voter(pager, findings, released_voter, older):
-    async def scenario(cluster):
-        await apply(cluster, cluster_toml() + resource_toml("app", "other") + PAGER)
-        cluster.network.cut("b", ARBITER)
-        await cluster.until(lambda: pager.open)
-        findings.append(Finding("a file is missing", "copy it"))
-        await check_readiness(cluster)
-        await asyncio.sleep(QUIET_S)
-        assert pager.states == ["standby/1 open"]
-        findings.clear()
-        cluster.network.heal()
-
-    released_voter("439d0f86", older, protocol_version=6)
-    run(scenario)
-    assert pager.states == ["standby/1 open", "standby/1 resolved"]
-
-
 @pytest.mark.parametrize("is_interrupted", [False, True])
 def test_standby_cannot_take_over_while_directory_is_only_on_owner(pager, is_interrupted):
     async def scenario(cluster):

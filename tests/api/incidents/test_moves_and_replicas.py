@@ -25,13 +25,6 @@ def test_rolled_back_switchover_has_not_failed_over(pager):
     assert "resolved: app is back on a after N s; the move to b was rolled back (virtual" in pager.lines[1]
 
 
-def test_rollback_is_worded_so_that_older_voter_can_repeat_it(pager, released_voter):
-    released_voter("439d0f86", "b", protocol_version=6)
-    run(fail_switchover)
-    assert pager.states == ["outage/1 open", "outage/1 resolved", "standby/1 open"]
-    assert "app is back on a after N s (virtual (app-db) failed on b" in pager.lines[1]
-
-
 def test_switchover_that_overruns_has_not_failed_over(pager):
     run(lambda cluster: kage(cluster, "switchover app"), cluster_toml(preset="conservative", stop="80s"))
     assert "app is back on b after N s (" in pager.lines[1]

@@ -135,7 +135,7 @@ def test_older_voter_can_repeat_and_resolve_a_page_with_a_cause(pager, web, rele
         await cluster.until(lambda: pager.messages, 200)
 
     web.free_mib = 0
-    said = released_voter("439d0f86", "b", protocol_version=6)
+    said = released_voter("b")
     run(scenario, cluster_toml() + WEB)
     assert said
     assert not any("{" in text for text in said)

@@ -118,7 +118,7 @@ def test_encrypt_is_rejected_if_node_is_outdated_or_unreachable(
     agent.details = {"db-01": source_details(**IN_SYNC, encrypted=False), "db-02": other}
     answer = client.ask_mirror(TAG, "encrypt", {})
     assert not answer.accepted
-    assert answer.text.startswith("cannot enable encryption: the agent on db-02 is unreachable or too old")
+    assert answer.text.startswith("cannot enable encryption: the agent on db-02 is unreachable")
     assert not agent.commands
 
 

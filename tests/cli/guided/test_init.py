@@ -30,7 +30,7 @@ from agent.config.edit import with_node
 from agent.config.load import load, parse
 from agent.config.model import Address
 from agent.config.schema.arbiter import DynamoDbParameters
-from agent.core.protocol_version import CURRENT_VERSION
+from agent.core.protocol_version import OLDEST_SUPPORTED_VERSION
 from agent.decoding import decode_json
 from agent.doctor import host_network
 from agent.reconfig.history import HISTORY_FILE
@@ -413,15 +413,13 @@ def test_node_gets_its_host_name_only_while_the_cluster_is_unused(
 def test_node_keeps_its_host_name_only_if_it_joins_and_was_given_no_name(
     host: Host, monkeypatch: pytest.MonkeyPatch, peer: str, sent: str, final: str, *, is_accepted: bool
 ) -> None:
-    def send_bundle(
-        _invitation: Invitation, _address: str, node: str, _options: Namespace, **_: str
-    ) -> AnswerReport:
+    def send_bundle(_invitation: Invitation, _address: str, node: str, _options: Namespace) -> AnswerReport:
         assert (node, load(host.file, kits()).cluster.nodes[1]) == (sent, sent)
         return AnswerReport(accepted=is_accepted, text="response")
 
     assert host.init("shop", "--peer", f"{peer}={PEER}", "--yes") == 0
     text = host.file.read_text()
-    introduction = HostIntroduction(accepted=True, text="db-02", protocol_version=CURRENT_VERSION)
+    introduction = HostIntroduction(accepted=True, text="db-02", protocol_version=OLDEST_SUPPORTED_VERSION)
     monkeypatch.setattr(inviter, "request_host_name", lambda *_: introduction)
     monkeypatch.setattr(inviter, "send_bundle", send_bundle)
     paths = {"config": host.file, "socket": host.run / "agent.sock", "state_dir": host.state}
@@ -430,34 +428,25 @@ def test_node_keeps_its_host_name_only_if_it_joins_and_was_given_no_name(
     assert host.file.read_text() == text.replace(peer, final)
 
 
-@pytest.mark.parametrize("situation", ["first", "dry run", "second", "rejected"])
-def test_host_of_release_0_4_gets_the_records_as_comments_only(
-    host: Host, monkeypatch: pytest.MonkeyPatch, situation: str
+@pytest.mark.parametrize("fields", [{}, {"protocol_version": OLDEST_SUPPORTED_VERSION - 1}])
+@pytest.mark.parametrize("is_dry_run", [False, True])
+def test_host_of_an_unsupported_release_is_refused_before_any_change(
+    host: Host, monkeypatch: pytest.MonkeyPatch, fields: dict[str, int], *, is_dry_run: bool
 ) -> None:
-    def send_bundle(*_: object, preview_text: str) -> AnswerReport:
-        sent.append(preview_text or host.file.read_text())
-        return AnswerReport(accepted=True, text="joined")
-
-    def apply_config(text: str, **_: object) -> AnswerReport:
-        if situation == "second":
-            host.file.write_text(text)
-        return AnswerReport(accepted=situation == "second", text="no quorum")
-
-    assert host.init("shop", "--peer", f"old={PEER}", "--vip", "10.1.0.10", "--yes") == 0
-    created, sent = load(host.file, kits()), list[str]()
-    reply = msgspec.json.encode(AnswerReport(accepted=situation != "dry run", text="old"))
+    assert host.init("shop", "--peer", PEER, "--yes") == 0
+    text = host.file.read_text()
+    reply = msgspec.json.encode({"accepted": not is_dry_run, "text": "db-02", **fields})
+    send_bundle = Mock(return_value=AnswerReport(accepted=True, text="joined"))
     monkeypatch.setattr(inviter, "request_host_name", lambda *_: decode_json(reply, type=HostIntroduction))
     monkeypatch.setattr(inviter, "send_bundle", send_bundle)
-    monkeypatch.setattr(inviter, "has_other_members", lambda _: situation in {"second", "rejected"})
-    monkeypatch.setattr(inviter, "AgentClient", lambda *_: Mock(apply_config=apply_config))
-    options = Namespace(config=host.file, socket=host.run / "agent.sock", state_dir=host.state)
-    result = inviter._invite(Invitation(7400), "old", PEER, options, first_name="old")
-    assert (host.file.read_text() == created.text) == (situation in {"dry run", "rejected"})
-    if situation == "rejected":
-        assert (sent, result.endswith("no quorum")) == ([], True)
-    else:
-        (received,) = (parse(text, host.file, kits()) for text in sent)
-        assert (received.records, max(received.new_syntax.values())) == (created.records, 4)
+    paths = {"config": host.file, "socket": host.run / "agent.sock", "state_dir": host.state}
+    options = Namespace(**paths, uses_systemd=False)
+    result = inviter._invite(Invitation(7400), PROVISIONAL, PEER, options, first_name=PROVISIONAL)
+    assert "older than 0.7.0" in result
+    assert "run `kage join` again" in result
+    send_bundle.assert_not_called()
+    assert host.file.read_text() == text
+    assert inviter.missing_nodes(load(host.file, kits()), options) == {PROVISIONAL: PEER}
 
 
 def test_expired_invitation_is_not_offered(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -171,9 +171,8 @@ def test_secured_original_neither_replaces_an_older_one_nor_is_confused_with_it(
     assert (names(data), len(list(private_directory.rglob("payroll")))) == (["newer"], 1)
 
 
-def test_standby_of_release_0_4_gets_a_warning_in_plan_and_result(data: Path) -> None:
+def test_original_that_release_0_4_left_on_a_standby_gets_a_warning(data: Path) -> None:
     paths, cluster = [str(data)], Mock()
-    assert "publish" in standby.describe_moves(paths, HostReport())[0]
     assert "publish" not in standby.describe_moves(paths, execute(Inspect, data))[0]
     older = HostReport(record=HostRecord(originals={"/srv/a": "/srv/a.before-kagemusha", "/srv/b": ""}))
     cluster.client.host.side_effect = [execute(Prepare, data), older]

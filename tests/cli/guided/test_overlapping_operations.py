@@ -9,8 +9,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from agent.api.client import AgentClient
-from agent.api.errors import NotOffered
 from agent.cli.guided import steps
 from agent.cli.guided.outage import REPETITION_VARIABLE
 from agent.cli.guided.protect import growth
@@ -282,7 +280,7 @@ def test_plan_is_stale_after_a_change_of_its_own_hierarchy_only(app):
 
 
 @pytest.mark.slow
-def test_commit_is_rolled_back_after_a_change_that_an_older_node_has_admitted(app, monkeypatch):
+def test_commit_is_rolled_back_after_a_change_that_another_node_has_admitted(app, monkeypatch):
     async def scenario(cluster):
         await prepare(app, cluster, "add-directory")
         task = await app.run_until(app.command("add-directory"), *LAST_PASS)
@@ -330,20 +328,6 @@ def test_rollback_needs_no_agent_and_leaves_a_record_that_a_repetition_ends(app,
         await app.must("a", app.command("protect"))
         assert_finished(app)
 
-    simulate(scenario)
-
-
-@pytest.mark.slow
-def test_operations_work_with_an_agent_that_has_no_records(app, monkeypatch):
-    async def scenario(cluster):
-        await prepare(app, cluster, "add-directory")
-        await app.must("a", app.command("add-directory"))
-        assert cluster["a"].status().hierarchies[0].maintenance is None
-        await app.must("b", app.command("unprotect"))
-        assert_finished(app)
-
-    for name in ("operations", "record_operation"):
-        monkeypatch.setattr(AgentClient, name, Mock(side_effect=NotOffered("Not Found", "")))
     simulate(scenario)
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from argparse import Namespace
 from ipaddress import ip_address
 from types import SimpleNamespace
-from unittest.mock import Mock
 
 import pytest
 
@@ -27,7 +26,6 @@ def plan(vip: str) -> address.VirtualAddress:
         resources=lambda *_, **__: [],
         text='[cluster]\nplatform = "other"\n',
         me="db-01",
-        outdated=[],
     )
     return address.plan_address(cluster, "app", "unit", may_join=False)
 
@@ -106,11 +104,3 @@ def test_answer_to_arp_counts_only_on_an_ordinary_network(
     monkeypatch.setattr(address, "find_holder", lambda *_: "02:00:00:00:00:21")
     code, output = site.run(f"{STATELESS} --vip {VIP} {option} --dry-run")
     assert (bool(code), "already answers for" in output) == (is_refused, is_refused)
-
-
-def test_older_agent_gets_the_name_of_this_nodes_device(site, monkeypatch):
-    site.agents.outdated = ["b"]
-    assert "no network device has this node's address" in site.refuse(f"{STATELESS} --vip {VIP}")
-    monkeypatch.setattr(address, "device_with_address", Mock(return_value="eth0"))
-    site.succeed(f"{STATELESS} --vip {VIP}")
-    assert site.resources["app-ip"]["device"] == "eth0"

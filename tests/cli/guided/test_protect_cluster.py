@@ -25,7 +25,7 @@ def test_timeout_names_its_limit(monkeypatch: pytest.MonkeyPatch) -> None:
         cluster.Cluster.await_goal(Mock(), "app", Mock())
 
 
-def rejection(report, fixable=(), standby_command="", witness="alive"):
+def rejection(report, fixable=(), witness="alive"):
     """Return the error of a validation on db-01 that the agent answers with `report`, or None."""
     nodes = [
         SimpleNamespace(name="db-01", witness=False, standing="self"),
@@ -37,9 +37,7 @@ def rejection(report, fixable=(), standby_command="", witness="alive"):
     client.apply_config.return_value = report
     try:
         with patch.object(cluster, "AgentClient", return_value=client):
-            cluster.Cluster(Namespace(socket=None)).validate(
-                "", fixable=fixable, standby_command=standby_command
-            )
+            cluster.Cluster(Namespace(socket=None)).validate("", fixable=fixable)
     except StepError as error:
         return error
     return None
@@ -52,7 +50,7 @@ def refused(text, code, *nodes):
 
 @pytest.mark.parametrize("standing", ["never-heard", "alive"])
 def test_rejection_names_a_witness_that_has_not_joined(standing: str) -> None:
-    error = rejection(ChangeReport(accepted=False, text="db-01: needs a newer agent"), witness=standing)
+    error = rejection(ChangeReport(accepted=False, text="db-01: no quorum"), witness=standing)
     assert ("the witness third has not joined" in error.hint) == (standing == "never-heard")
 
 
@@ -60,23 +58,13 @@ AT_BOOT = "app: app.service starts automatically at boot (systemctl disable app.
 FIXABLE = {("app", "starts-at-boot")}
 
 
-@pytest.mark.parametrize(
-    "report",
-    [
-        refused("app: the unit is enabled", "starts-at-boot", "db-01", "db-02"),
-        ChangeReport(accepted=False, text=f"db-01, db-02: {AT_BOOT}"),
-    ],
-    ids=["reworded", "agent of 0.4.0"],
-)
-def test_finding_that_the_plan_fixes_is_recognized(report: ChangeReport) -> None:
+def test_finding_that_the_plan_fixes_is_recognized() -> None:
+    report = refused("app: the unit is enabled", "starts-at-boot", "db-01", "db-02")
     assert rejection(report, FIXABLE) is None
-    error = rejection(report, FIXABLE, standby_command="kage protect app --standby")
-    assert [line.partition(":")[0] for line in error.text.splitlines()[1:]] == ["  db-02"]
-    assert error.hint.startswith("on db-02, run `sudo kage protect app --standby`")
     assert rejection(report, {("other", "starts-at-boot")}).hint.startswith("fix these problems")
 
 
-def test_text_of_a_current_agent_is_not_searched() -> None:
+def test_text_of_a_finding_is_not_searched() -> None:
     error = rejection(refused(AT_BOOT, "", "db-01", "db-02"), FIXABLE)
     assert error.text.endswith(f"db-01, db-02: {AT_BOOT}")
 
@@ -85,11 +73,6 @@ def test_text_of_a_current_agent_is_not_searched() -> None:
 def test_rejection_before_the_validation_is_shown(refusals) -> None:
     report = ChangeReport(accepted=False, text="cannot apply: no quorum", refusals=refusals)
     assert rejection(report, FIXABLE).text.endswith(report.text)
-
-
-def test_problem_that_preparing_a_standby_cannot_fix_does_not_suggest_that():
-    error = rejection(refused("app: no such unit", "missing", "db-02"), FIXABLE, "kage protect app --standby")
-    assert (error.text.count("db-02"), "--standby" in error.hint) == (1, False)
 
 
 @pytest.mark.parametrize(
@@ -101,14 +84,6 @@ def test_problem_that_preparing_a_standby_cannot_fix_does_not_suggest_that():
         ({"arbiter": SimpleNamespace(pending=False, trouble="denied")}, "the arbiter is unavailable: denied"),
         ({"arbiter": SimpleNamespace(pending=False, trouble="")}, ""),
         ({"standings": {"a": "self", "b": "alive", "w": "lost"}, "witnesses": ["w"]}, ""),
-        (
-            {
-                "standings": {"a": "self", "b": "alive", "w": "never-heard"},
-                "witnesses": "w",
-                "outdated": ["w"],
-            },
-            "the witness w has not joined yet",
-        ),
     ],
 )
 def test_service_is_protected_only_if_its_standbys_and_the_arbiter_are_available(site, state, reason):

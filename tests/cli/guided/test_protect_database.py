@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
-from agent.cli.guided.protect import database, engines, migration, trial
+from agent.cli.guided.protect import database, discovery, engines, migration, trial
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.protect.move import Move
 from agent.cli.guided.protect.tree_copy import TreeCopy
@@ -17,7 +17,6 @@ from agent.services.hosts import system
 from recovery_kits.contract import Check, Finding, VerifiesTakeover
 from recovery_kits.sdk.takeover import DataPath
 from tests.cli.guided.test_protect_procedure import (
-    MIRRORED,
     PENDING,
     REJECTED,
     raising,
@@ -50,7 +49,9 @@ def install(site, monkeypatch):
             kit=engine.kit, unit=unit, data=str(site.first), config=config, port=1, listens_everywhere=True
         )
         server = replace(server, **fields)
-        site.running, site.agents.outdated = {unit}, ["b"] * is_standalone
+        site.running = {unit}
+        if is_standalone:
+            monkeypatch.setattr(discovery, "mounts_in", lambda path: [str(path)] * (path == site.first))
         monkeypatch.setattr(engines, "find_server", lambda *_: server if unit in site.running else None)
         monkeypatch.setattr(Move, "_server_pids", lambda _: [99_999_999] * (unit in site.running))
         monkeypatch.setattr(Move, "_mapped_files", lambda _: set())
@@ -263,21 +264,6 @@ def test_standalone_copy_is_discarded_if_the_mirror_was_unmounted_meanwhile(site
     site.before(TreeCopy, "copy_idle", lambda: report_another_device(monkeypatch, site.mirror))
     assert "was unmounted while the data was being copied" in site.fail(PROTECT)
     assert_original_runs(site)
-
-
-@pytest.mark.parametrize("is_standalone", [False, True])
-def test_node_whose_data_is_being_moved_does_not_become_a_standby(site, install, is_standalone):
-    install(is_standalone=is_standalone)
-    site.kill(PROTECT, TreeCopy, "copy_live")
-    assert "the data of app is being moved from a" in site.refuse(f"protect {MARIADB} --standby")
-    assert site.running == {MARIADB}
-
-
-def test_standby_stops_its_own_server_beside_the_units_and_the_mirror_of_others(site, install):
-    site.succeed(MIRRORED)
-    install()
-    site.succeed(f"protect {MARIADB} --standby")
-    assert site.events == [f"stop {MARIADB}"]
 
 
 def test_standalone_server_is_not_stopped_if_its_copy_has_a_problem(site, install):

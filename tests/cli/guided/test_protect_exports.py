@@ -55,7 +55,7 @@ NODES = ["a", "b"]
 
 
 class TextCluster(Cluster):
-    me, outdated, owner = "a", (), "a"
+    me, owner = "a", "a"
 
     def __init__(self, root):
         self.root, self.units, self.run = root, {}, Mock()

@@ -11,6 +11,7 @@ from agent.cli.guided.protect import growth
 from agent.cli.guided.protect.application import Application, Directory
 from agent.cli.guided.protect.migration import Journal, journal_path
 from agent.cli.guided.steps import StepError
+from agent.core.enums import GROWTH_REASON
 
 TEXT = """[hierarchy.app]
 nodes = ["a", "b"]
@@ -24,12 +25,11 @@ APPLICATION = Application(
 def make_growth(tmp_path, *, owner, is_copied):
     cluster = Mock(me="a")
     cluster.claim.withheld = ()
-    cluster.client.status().protocol_version = 5
     cluster.options.state_dir = tmp_path
     cluster.resources.return_value, cluster.tags.return_value = [("app", "unit", {})], ["unit"]
     cluster.hierarchy.return_value = {}
     cluster.view.return_value = Mock(owner=owner, nodes=dict.fromkeys("ab"))
-    cluster.view().maintenance.why = growth.GROWTH_REASON
+    cluster.view().maintenance.why = GROWTH_REASON
     journal_path(cluster, "app").parent.mkdir()
     journal_path(cluster, "app").touch()
     journal = Journal(application=APPLICATION, arguments=[], command="", is_copied=is_copied)
@@ -45,9 +45,7 @@ def test_failover_is_suspended_before_any_directory_or_unit_changes(tmp_path):
     addition._begin_downtime()
     expected = ["claim.withhold", "maintain", "await_goal", "change_host", "stop_alone", "await_goal"]
     assert called(cluster, *expected) == expected
-    assert cluster.client.maintain.call_args.kwargs["why"].endswith(
-        "but repeat that command on the same node"
-    )
+    assert cluster.client.maintain.call_args.kwargs["why"] == growth.MAINTENANCE_REASON
 
 
 def test_copy_is_committed_after_a_reboot_before_the_units_start(tmp_path, monkeypatch):

@@ -5,14 +5,11 @@ from __future__ import annotations
 import os
 from argparse import Namespace
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
-from agent.cli.guided.protect import database, engines, storage
+from agent.cli.guided.protect import database, engines
 from agent.cli.guided.protect.cluster import Cluster
-from agent.cli.guided.protect.standby import plan_standby
 from agent.cli.guided.steps import StepError
 from agent.services.hosts import system
 
@@ -20,19 +17,15 @@ UNIT, ENGINE = "postgresql@15-main.service", engines.ENGINES["postgresql"]
 AS_UNIT = f'{{ kit = "systemd", unit = "{UNIT}" }}'
 AS_WRAPPER = '{ kit = "systemd", unit = "postgresql.service" }'
 AS_DATABASE = '{ kit = "postgresql", data = "/proc/self/cwd" }'
-AS_OTHER_DATABASE = '{ kit = "postgresql", data = "/mnt/db/data" }'
 
 
 class FakeCluster(Cluster):
     """The node db-01 of a cluster whose hierarchy `db` has one resource and runs on `owner`."""
 
-    def __init__(self, folder: Path, resource: str, owner: str = "db-01") -> None:
+    def __init__(self, folder: Path, resource: str) -> None:
         self.options = Namespace(service=UNIT, more_services=[], hierarchy=None, state_dir=folder)
-        self.me, self.owner = "db-01", owner
+        self.me = "db-01"
         self.text = f'[hierarchy.db]\nnodes = ["db-01", "db-02"]\nresource.server = {resource}\n'
-
-    def view(self, name: str) -> Any:
-        return SimpleNamespace(owner=self.owner)
 
 
 @pytest.fixture(autouse=True)
@@ -42,25 +35,13 @@ def running_unit(monkeypatch: pytest.MonkeyPatch) -> None:
     server = engines.Server(kit=ENGINE.kit, unit=UNIT, data=".", config=None, port=1, listens_everywhere=True)
     monkeypatch.setattr(system, "run", lambda *_: output)
     monkeypatch.setattr(engines, "find_server", lambda *_: server)
-    monkeypatch.setattr(engines, "starts_at_boot", lambda _: False)
-    monkeypatch.setattr(storage, "plan_host", lambda _: [])
 
 
 @pytest.mark.parametrize("resource", [AS_UNIT, AS_WRAPPER, AS_DATABASE])
-def test_server_that_the_cluster_runs_is_neither_stopped_nor_moved(tmp_path: Path, resource: str) -> None:
+def test_server_that_the_cluster_runs_is_not_moved(tmp_path: Path, resource: str) -> None:
     cluster = FakeCluster(tmp_path, resource)
-    with pytest.raises(StepError, match="db-01 is the active node of db"):
-        plan_standby(cluster)
     with pytest.raises(StepError, match="the hierarchy db already manages"):
         database.find_new_server(cluster, ENGINE, UNIT, "new")
-
-
-@pytest.mark.parametrize(("resource", "owner"), [(AS_UNIT, "db-02"), (AS_OTHER_DATABASE, "db-01")])
-def test_standby_stops_a_server_that_the_cluster_does_not_run(
-    tmp_path: Path, resource: str, owner: str
-) -> None:
-    (step,) = plan_standby(FakeCluster(tmp_path, resource, owner))
-    assert (step.summary.startswith(f"{UNIT} stopped"), step.done) == (True, False)
 
 
 @pytest.mark.parametrize(

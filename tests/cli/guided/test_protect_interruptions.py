@@ -56,7 +56,6 @@ def test_added_directory_with_json_prints_only_the_plan(protected, monkeypatch):
 @pytest.mark.parametrize(
     ("attribute", "value", "reason"),
     [
-        ("outdated", ["b"], "b runs an older agent"),
         ("owner", "b", "run this command on b, which has the current files"),
         ("maintenance", OPERATORS_MAINTENANCE, "app is in maintenance mode"),
         ("standby_has_move", True, "first repeat it on b"),

@@ -105,13 +105,12 @@ def test_terminal_gets_lines_that_fit_and_unbroken_paths(monkeypatch, capsys):
     assert all(disk in output for disk in disks)
 
 
-def test_console_has_the_same_topics_and_an_older_one_loses_no_note():
+def test_console_has_the_same_topics():
     script = (Path(overview.__file__).parents[3] / "console/static/run.js").read_text()
     assert f"const TOPICS = {json.dumps(TOPICS)};" in script
     assert all(f"plan-{topic}" in texts().page for topic in TOPICS)
     lines = [to_line(Sentence(message("step-guards"), topic)) for topic in (*TOPICS, "detail")]
-    assert [line.later_topic or line.topic for line in lines] == [*TOPICS, ""]
-    assert {line.topic for line in lines} == {"erased", "source", "downtime", ""}
+    assert [line.topic for line in lines] == [*TOPICS, ""]
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,6 @@ from agent.cli.guided.protect.cluster import Plan
 from agent.cli.guided.protect.preparation import Preparation
 from agent.cli.guided.steps import UNFINISHED
 from agent.cli.parser import parse_arguments
-from agent.core.protocol_version import PREVIEW_VERSION
 from agent.runtime.comparison.differences import _mismatch
 from agent.runtime.comparison.needs import Fingerprint
 from agent.runtime.comparison.scope import Scope
@@ -29,7 +28,7 @@ from agent.services.config_files.follow.coverage import Reader
 from agent.services.config_files.follow.messages import Preview
 from agent.services.config_files.follow.preview import SettingsPreview
 from agent.services.config_files.messages import Difference, FileReport
-from agent.services.hosts.messages import HostReport, UnitState
+from agent.services.hosts.messages import UnitState
 
 UNIT = "shop-server.service"
 OWNERS_ADDRESS = "192.0.2.1"
@@ -53,7 +52,6 @@ class Pair:
         self.observer = None
         self.table = None
         self.owner = "a"
-        self.protocol_version = PREVIEW_VERSION
         self.observed = []
         self.changes = {}
         self.versions = {}
@@ -102,9 +100,6 @@ class Pair:
 
     def view(self, name):
         return SimpleNamespace(name=name, owner=self.owner, nodes=["a", "b"])
-
-    def host(self, _node, _request):
-        return HostReport(protocol_version=self.protocol_version)
 
     def preview_files(self, _node, request):
         if self.preview_error:
@@ -364,14 +359,6 @@ def test_failed_comparison_is_a_note(pair):
     pair.preview_error = "the request timed out"
     assert "could not be compared with those on b: the request timed out" in pair.plan("--yes")
     assert not pair.preparation.is_compared
-
-
-def test_cluster_with_an_older_node_is_not_asked(pair):
-    pair.protocol_version -= 1
-    pair.preview_error = "unknown request"
-    assert pair.plan("--yes") == ""
-    assert "a release before 0.7.0" in pair.plan("--follow", "--yes")
-    assert pair.steps == []
 
 
 @pytest.mark.parametrize(

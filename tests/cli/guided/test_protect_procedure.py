@@ -40,12 +40,12 @@ from agent.cli.guided.protect import (
     writers,
 )
 from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.protect.preparation import Preparation
 from agent.cli.guided.protect.tree_copy import TreeCopy
 from agent.cli.guided.steps import StepError
 from agent.cli.operate import mirror_destructive
 from agent.cli.parser import build_parser
 from agent.cli.setup import config
-from agent.core.protocol_version import OPERATION_VERSION
 from agent.services.hosts import directories, mirror_setup, system
 from agent.services.hosts.messages import (
     DataSize,
@@ -89,12 +89,9 @@ class Agents:
     def __init__(self, site):
         self._site = site
         self.text, self.owner, self.maintenance, self.records = CONFIG, "a", None, {}
-        self.standings, self.witnesses, self.arbiter, self.outdated = (
-            {"a": "self", "b": "alive"},
-            [],
-            None,
-            [],
-        )
+        self.standings = {"a": "self", "b": "alive"}
+        self.witnesses = []
+        self.arbiter = None
         self.outcomes = {}  # The response to a change, by the text that it adds and whether it is a dry run.
         self.refusals = {}  # The reason for which a request of this name is refused.
         self.standby = UnitState(running=True)  # The state of every unit on b.
@@ -134,7 +131,6 @@ class Agents:
             hierarchies=views,
             arbiter=self.arbiter,
             quorum="none",
-            protocol_version=OPERATION_VERSION,
             operations=self.operations(),
         )
 
@@ -180,9 +176,7 @@ class Agents:
     def host(self, node, request):
         if node == "a":
             has_move = move_journal_path(self._site.state_dir, request.hierarchy).exists()
-            return HostReport(
-                outdated=self.outdated, protocol_version=OPERATION_VERSION, has_unfinished_move=has_move
-            )
+            return HostReport(has_unfinished_move=has_move)
         if isinstance(request, Prepare | Revert):
             self.standby_requests.append(type(request))
             if request.units and isinstance(request, Prepare):
@@ -193,6 +187,7 @@ class Agents:
             error=self.refusals.get(type(request).__name__, ""),
             units=dict.fromkeys(request.units, self.standby),
             disk=self._site.disk,
+            places={path: f"{path}.kept" for path in request.directories},
             sizes=dict.fromkeys(request.directories, DataSize(size_bytes=self.standby_bytes)),
             has_unfinished_move=self.standby_has_move,
         )
@@ -411,6 +406,7 @@ class Site:
             (jobs, "describe_jobs"),
             (mirror_setup, "list_free_disks needs_mdadm_change"),
             (Outage, "_arrange_repetition"),
+            (Preparation, "plan_steps"),
             (address, "device_with_address find_holder"),
             (writers, "_find_holders _processes describe_private_mounts"),
             (os, "fsync"),
@@ -454,13 +450,6 @@ def test_stopped_unit_runs_before_it_is_committed(site, guards):
     site.before(system, "start_unit", lambda: state.append(set(site.permits)))
     assert f"which starts {UNIT}" in site.succeed(STATELESS)
     assert (site.events[:2], site.running, state) == ([f"start {UNIT}", "apply"], {UNIT}, [guards])
-
-
-def test_unit_gets_no_start_permit_in_a_cluster_with_an_older_agent(site):
-    site.agents.outdated = ["b"]
-    site.succeed(STATELESS)
-    assert (site.permits, "guard" in site.resources["app-service"]) == (set(), False)
-    assert "defaults" not in site.agents.hierarchies["app"]
 
 
 def test_move_with_json_prints_only_the_plan(site, monkeypatch):

@@ -41,7 +41,7 @@ class FakeCluster(Cluster):
             for node, disk in disks
         }
         client: Any = SimpleNamespace(mirror=lambda _tag: SimpleNamespace(nodes=nodes, in_sync=[]))
-        self.client, self.outdated = client, []
+        self.client = client
 
     def change_host(self, node: str, request: HostRequest) -> HostReport:
         return HostReport()
@@ -105,16 +105,8 @@ def test_creation_waits_until_formerly_in_sync_node_has_reported_its_blank_disk(
     assert (len(created), reports) == (1, [])
 
 
-@pytest.mark.parametrize(
-    "disk",
-    [
-        DiskState(path="/dev/b", size_bytes=100, is_blank=True, is_instance_store=True),
-        DiskState(
-            path="/dev/disk/by-id/nvme-Amazon_EC2_NVMe_Instance_Storage_1", size_bytes=100, is_blank=True
-        ),
-    ],
-)
-def test_instance_store_is_refused_with_each_nodes_free_volumes_unless_allowed(disk):
+def test_instance_store_is_refused_with_each_nodes_free_volumes_unless_allowed():
+    disk = DiskState(path="/dev/b", size_bytes=100, is_blank=True, is_instance_store=True)
     cluster, volume = (
         FakeCluster(BLANK, erase=""),
         DiskState(path="/dev/vol", size_bytes=2**33, is_blank=True),
@@ -122,7 +114,7 @@ def test_instance_store_is_refused_with_each_nodes_free_volumes_unless_allowed(d
 
     def respond(node, request):
         if isinstance(request, ListDisks) and node == "db-02":
-            raise StepError("an older agent rejects the request")
+            raise StepError("the node is unreachable")
         return HostReport(
             disk=disk if node == "db-02" else replace(volume, size_bytes=100), free_disks=[volume]
         )

@@ -27,7 +27,7 @@ def cluster(tmp_path, monkeypatch):
     mounts = [("groupware", "data", {"mount_point": str(tmp_path)})] * 2
     client = SimpleNamespace(status=status, host=lambda *_: SimpleNamespace(host_name="ip-10-0-2-5.internal"))
     options = Namespace(json=False, yes=True)
-    cluster = Mock(me="db-01", options=options, client=client, outdated=[], resources=lambda *_, **__: mounts)
+    cluster = Mock(me="db-01", options=options, client=client, resources=lambda *_, **__: mounts)
     cluster.hierarchy.return_value = {}
     return cluster
 

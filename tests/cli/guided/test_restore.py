@@ -67,7 +67,7 @@ class World:
             managed=[],
             is_asynchronous=False,
         )
-        self.phase, self.state, self.why, self.version = "running", "ISP", "", 5
+        self.phase, self.state, self.why = "running", "ISP", ""
         self.route = SimpleNamespace(
             state="ISP", why=""
         )  # A probe finds it even while the service is blocked.
@@ -114,7 +114,7 @@ class World:
         view = SimpleNamespace(
             name="shop", owner="a", held=False, maintenance=None, nodes=nodes, resources=[route, resource]
         )
-        return SimpleNamespace(hierarchies=[view], protocol_version=self.version)
+        return SimpleNamespace(hierarchies=[view])
 
     def stop_alone(self, _tag: str, *, above: bool) -> AnswerReport:
         self.spend_call()
@@ -288,7 +288,7 @@ def test_copy_that_fills_the_disk_is_deleted(
 
 
 @pytest.mark.parametrize(
-    "cause", ["writer", "mounted inside", "undo backup", "mixed backup", "old node", "not confirmed"]
+    "cause", ["writer", "mounted inside", "undo backup", "mixed backup", "not confirmed"]
 )
 def test_failure_before_the_first_move_leaves_the_service_on_its_data(
     make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch, cause: str
@@ -300,14 +300,13 @@ def test_failure_before_the_first_move_leaves_the_service_on_its_data(
     places = {"writer": (writers, "require_none"), "undo backup": (world, "await_backup")}
     if place := (places | {"not confirmed": (Restore, "_confirm")}).get(cause):
         monkeypatch.setattr(*place, fail)
-    world.version = 4 if cause == "old node" else 5
     if cause == "mounted inside":
         points = [*world.roots, world.roots[0] / "db/uploads"]
         monkeypatch.setattr(exchange, "read_mounts", lambda: [SimpleNamespace(mount_point=p) for p in points])
     if cause == "mixed backup":
         (world.backup / WORK_DIRECTORY).mkdir()
         (world.backup / exchange.MIXED).touch()
-    expected = {"mixed backup": "taken during a restore", "old node": "release 0.5.0"}.get(cause, cause)
+    expected = {"mixed backup": "taken during a restore"}.get(cause, cause)
     with pytest.raises(StepError, match=expected):
         world.run()
     assert (world.state, read_tree(world.roots[0])) == ("ISP", world.new)

@@ -20,7 +20,6 @@ from agent.cli.guided.restore import command, copies, formatting, sandbox
 from agent.cli.guided.restore.account import Account
 from agent.cli.guided.restore.copies import Copy
 from agent.cli.guided.restore.layout import MirrorDevice, read_layout
-from agent.core.protocol_version import OPERATION_VERSION
 from agent.executor.restore_gate import WORK_DIRECTORY
 from agent.system.backup_view import Backup
 from agent.system.operation_record import RESTORE, OperationRecord, Reformat
@@ -95,7 +94,6 @@ class Storage:
 @pytest.fixture
 def storage(scene, monkeypatch):
     scene.protect_with_data()
-    scene.overrides = {"protocol_version": OPERATION_VERSION}
     storage, patch = Storage(scene), monkeypatch.setattr
     patch(command, "AgentClient", lambda _: scene)
     patch(command, "Account", lambda *_, **__: storage.account)

@@ -35,7 +35,6 @@ def start_on_any_data(monkeypatch):
 
 def add(world, kind):
     """Give the hierarchy a directory or a mirror that the backup lacks, and return that directory."""
-    world.version = 6
     directory = world.roots[kind == "mirror"] / "srv/uploads"
     directory.mkdir(parents=True, mode=0o710)
     (directory / "photo").write_text("new")
@@ -77,13 +76,6 @@ def test_repetition_obeys_the_choice_of_the_interrupted_run(make_world, monkeypa
             world.run(added="keep")
     world.run()
     assert ((world.roots[0] / "db/table").read_text(), (directory / "photo").read_text()) == ("old", "new")
-
-
-def test_choice_is_refused_while_an_older_node_could_finish_the_restore(make_world):
-    add(world := make_world(), "directory")
-    world.version = 5
-    with pytest.raises(StepError, match=r"release 0\.6\.0"):
-        world.run(added="keep")
 
 
 def store_manifest(world, **fields):

@@ -70,7 +70,6 @@ class Scene:
     is_mounted: bool = True
     is_frozen: bool = False  # The agent rejects every configuration.
     absent: str = ""
-    outdated: str = ""
     refused: str = ""  # The request that the agent refuses.
     states: dict = field(default_factory=dict)  # The resources that are not in service on the owner.
     overrides: dict = field(default_factory=dict)  # Fields of the status report.
@@ -207,7 +206,7 @@ class Scene:
         if isinstance(request, Retire):
             self._request(f"retire {node}")
         if not isinstance(request, Delegate):
-            return HostReport(outdated=[*self.outdated])
+            return HostReport()
         if not request.dry_run:
             self._request(f"delegate {node}")
         return self.delegated or HostReport(exit_code=0, output='{"steps": []}\n{}')
@@ -277,7 +276,6 @@ FAILED = {"states": {"unit": "OSF"}}
     [
         (NO_QUORUM | {"absent": "b"}, "it could start app again"),
         ({"owner": "b", "absent": "b"}, "b, the active node of app, is not reachable"),
-        ({"outdated": "b"}, "b runs an earlier release"),
         (STOPPED, "the node with its current data is unknown"),
         ({"in_sync": ("b",)}, "the replica of app on a is not in sync"),
         ({"units": {SERVICE: {"LoadState": "masked"}}}, "systemd cannot start app.service (masked)"),
@@ -298,8 +296,7 @@ def test_unsafe_cluster_is_refused_before_any_change(scene, state, refusal):
     [
         pytest.param({}, id="healthy"),
         pytest.param(NO_QUORUM, id="no quorum with all nodes"),
-        pytest.param({"absent": "b", "outdated": "b"}, id="absent standby"),
-        pytest.param({"outdated": "c"}, id="earlier release outside the hierarchy"),
+        pytest.param({"absent": "b"}, id="absent standby"),
         pytest.param(FAILED, id="failed application"),
         pytest.param({"phase": "starting", "after": {"wait": {"phase": "running"}}}, id="starting"),
     ],

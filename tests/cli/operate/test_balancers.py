@@ -169,14 +169,14 @@ def test_rule_switch_is_sent_to_every_node(
     assert "hint: available rules: closed" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(("absent", "version", "code"), [("db-02", 3, 0), ("db-02", 2, 1), ("db-01", 3, 1)])
+@pytest.mark.parametrize(("absent", "code"), [("db-02", 0), ("db-01", 1)])
 def test_drain_succeeds_without_standby_that_will_catch_up(
-    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], *, absent: str, version: int, code: int
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], *, absent: str, code: int
 ) -> None:
     async def command(asked: Any) -> AnswerReport:
         return AnswerReport(accepted=False, text="lost") if asked.node == absent else await original(asked)
 
-    original, agent.lowest_protocol_version = agent.command, version
+    original = agent.command
     with patch.object(agent, "command", command):
         assert kage("drain", SECOND) == code
     assert f"{absent}: lost" in "".join(capsys.readouterr())
@@ -215,7 +215,7 @@ def test_drain_succeeds_while_standby_is_silent(
             await asyncio.Event().wait()
         return await original(asked)
 
-    original, agent.lowest_protocol_version = agent.command, 3
+    original = agent.command
     with patch.object(agent, "command", command), patch("agent.api.routes.balancers.COMMAND_TIMEOUT_S", 0.5):
         assert kage("drain", SECOND) == 0
     assert "db-02: the node did not respond in time" in capsys.readouterr().out

@@ -77,7 +77,7 @@ def test_purge_fails_if_a_gateway_with_clients_misses_it(
 
     images = {"pool": "images", "cache_mib": 64, "gateways": {"db-02": {"state": state}}}
     agent.details = dict.fromkeys(NODES, kit_details(**balancer_details(), others=[images]))
-    original, agent.lowest_protocol_version = agent.command, 4
+    original = agent.command
     monkeypatch.setattr(agent, "command", command)
     assert kage("cache", "purge", "images") == code
     partial = "kage: the command failed on some nodes (db-02 is unreachable), but took effect on db-01."

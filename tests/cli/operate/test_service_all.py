@@ -7,8 +7,6 @@ from __future__ import annotations
 import pytest
 from msgspec import structs
 
-from agent.api.client import AgentClient
-from agent.api.errors import NotOffered
 from agent.api.reports import AnswerReport
 from agent.core.messages import TakeOutOfService
 from agent.pools.reports import InstanceView, PoolShown
@@ -26,16 +24,6 @@ START_ORDER = [
     Together(name="groupware", stops_after=["shop"]),
     Together(name="shop", is_pool=True, starts_after=["groupware"]),
 ]
-
-
-def not_offered(*_arguments, **_options):
-    raise NotOffered("the agent is too old", "")
-
-
-@pytest.fixture(autouse=True, params=["in the agent", "in the command"])
-def runner(request, monkeypatch):
-    if request.param == "in the command":
-        monkeypatch.setattr(AgentClient, "begin_sequence", not_offered)
 
 
 def shop(state: str, *, stopped: bool = False) -> list[PoolShown]:

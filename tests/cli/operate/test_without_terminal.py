@@ -7,9 +7,7 @@ import json
 
 import pytest
 
-from agent.api.client import AgentClient
 from tests.cli.operate.test_daily_commands import succeed
-from tests.cli.operate.test_service_all import not_offered
 from tests.support.virtual_cluster import cluster_toml, resource_toml, simulate
 
 pytestmark = pytest.mark.slow
@@ -123,11 +121,7 @@ def test_start_of_several_stopped_resources_finishes_after_command_is_killed():
     simulate(scenario, seed=1)
 
 
-@pytest.mark.parametrize("is_older_agent", [False, True])
-def test_concurrent_switchovers_move_hierarchy_once(monkeypatch, is_older_agent):
-    if is_older_agent:
-        monkeypatch.setattr(AgentClient, "switch_over", not_offered)
-
+def test_concurrent_switchovers_move_hierarchy_once():
     async def scenario(cluster):
         await cluster.start(cluster_toml("ab"))
         results = await asyncio.gather(*(cluster[host].kage("switchover", "--json") for host in "ab"))

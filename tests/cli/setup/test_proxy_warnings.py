@@ -30,8 +30,6 @@ def with_setting(key: str) -> str:
 CASES = {
     "observed": (WEB, "10.0.1.5", "0.4.0", "X-Forwarded-For, last from 10.0.1.5"),
     "ELB without traffic": (BEHIND_ELB, None, "0.3.0", "because of the resource elb"),
-    "agent that still trusts all": (WEB, None, "0.2.0", "db-01 is too old"),
-    "0.2.0 without a tag": (WEB, None, "0.1.dev900+g7f8967e2", "db-01 is too old"),
     "no evidence": (WEB, None, "0.1.dev1500+g6b329d11", ""),
     "ELB that adds no header": (BEHIND_ELB, "", "0.4.0", ""),
     "trusted": (with_setting("trusted_proxies"), None, "0.3.0", ""),

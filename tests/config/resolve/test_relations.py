@@ -18,9 +18,8 @@ remove = "/opt/web/remove"
 """
 
 
-def test_relations_reach_core_and_order_of_all_and_need_current_release() -> None:
+def test_relations_reach_core_and_order_of_all() -> None:
     name, web = parsed().cluster.hierarchies[0].name, HierarchyId("web")
     config = parsed(append=WEB.format(name=name))
     spec = config.cluster.hierarchy(web)
     assert spec.waits_for == spec.avoid == config.after[web] == (name,)
-    assert config.new_syntax["hierarchy.web.waits_for"] == config.new_syntax["hierarchy.web.avoid"] == 3

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from agent.config.toml import typed
-from agent.config.toml.durations import DAY_MS, describe_duration, parse_duration, to_portable
+from agent.config.toml.durations import DAY_MS, describe_duration, normalize_duration, parse_duration
 from agent.config.toml.exports import EXPORT_LINE, normalize_export_option
 from agent.config.toml.spelling import InvalidValueError, fold, trim
 from tests.config.typing_habits import pad, retype
@@ -99,8 +99,8 @@ def test_portable_duration_has_the_same_value_and_a_single_original_unit(seed):
         units = [unit for unit in ("d", "h", "m", "s") if random.random() < 0.5] or ["d"]
         text = " ".join(f"{random.randrange(10)}{random.choice(['', '.5', '.25'])}{unit}" for unit in units)
         ms = parse_duration(text)
-        assert re.fullmatch(r"[0-9]{1,9}(ms|s|min|h)", to_portable(text))
-        assert parse_duration(to_portable(text)) == parse_duration(describe_duration(ms)) == ms
+        assert re.fullmatch(r"[0-9]{1,9}(ms|s|min|h)", normalize_duration(text))
+        assert parse_duration(normalize_duration(text)) == parse_duration(describe_duration(ms)) == ms
 
 
 def test_path_is_trimmed_but_keeps_its_characters():

@@ -309,8 +309,3 @@ def test_forbidden_raw_line_is_rejected_with_its_line(entry: str, wrong: str) ->
     (problem,) = refused.value.problems
     assert entry in text.splitlines()[problem.line - 1]
     assert wrong in problem.message
-
-
-def test_dns_name_and_grpc_check_count_as_new_syntax() -> None:
-    text = WEB.replace('["10.0.3.21:8080"]', '["app.example.com:8080"]\nprotocol = "tcp"\ncheck = "grpc"')
-    assert set(read(text).new_syntax) == {"a DNS name in pool.shop.members", 'check = "grpc"'}

@@ -66,6 +66,6 @@ def notes(cluster: NewCluster) -> Iterator[str]:
             f"SNS sends nothing to {', '.join(cluster.notify)} until the link in its first email is opened. "
             "Unless `kage init` had --notify, add these lines with `kage config edit`:\n"
             + indent("\n".join(render_destinations(cluster)), "  ")
-            + f"\nIf every node runs 0.5.0 or later, also add `{render_setting(RECIPIENTS, cluster.notify)}` "
+            + f"\nAlso add `{render_setting(RECIPIENTS, cluster.notify)}` "
             "to [cluster]."
         )

@@ -127,15 +127,14 @@ def add_resources(cluster: Cluster, name: str, new_tables: str, tags: Sequence[s
 def _render(
     cluster: Cluster, name: str, service_tags: tuple[str, ...], vip: Address, *, has_route: bool
 ) -> str:
-    device = device_setting(cluster)
-    keys = {"kit": "ip", "depends_on": list(service_tags), "address": ip_interface(vip), "device": device}
+    keys = {"kit": "ip", "depends_on": list(service_tags), "address": ip_interface(vip), "device": AUTO}
     comment = "Clients connect to this address, which moves with the service."
     text = tables.resource_table(
         name, f"{name}-ip", comment, keys | ({} if has_route else {"announce": True})
     )
     if has_route:
         route = {"kit": "route", "depends_on": [f"{name}-ip"]}
-        route |= {**conventions.route_parameters(cluster.name, vip), "device": device}
+        route |= {**conventions.route_parameters(cluster.name, vip), "device": AUTO}
         comment = (
             "Routes the address to the active node, in the route tables that `kage aws setup` has tagged."
         )
@@ -147,16 +146,3 @@ def node_address(cluster: Cluster, node: str) -> Address:
     """Return a node's address on the preferred comm path."""
     path = min(cluster.values["comm_path"].values(), key=lambda table: table.get("priority", 0))
     return ip_address(path[node])
-
-
-def device_setting(cluster: Cluster) -> str:
-    """Return the `device` of new resources. An older agent needs a name, which is taken from this node."""
-    if not cluster.outdated:
-        return AUTO
-    address = node_address(cluster, cluster.me)
-    if device := device_with_address(str(address)):
-        return device
-    raise StepError(
-        f"no network device has this node's address {address}",
-        "add --no-vip, and configure the virtual IP address with `kage config apply`",
-    )

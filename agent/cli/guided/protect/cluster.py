@@ -17,9 +17,9 @@ from typing import Any
 
 from agent.api.analysis.lookup import find_hierarchy
 from agent.api.client import AgentClient
-from agent.api.errors import ApiError, NotOffered
+from agent.api.errors import ApiError
 from agent.api.reports import HierarchyView, ShortfallView, StatusReport
-from agent.api.reports.configuration import APPLIED_WITHIN_S, ChangeReport, RefusalView
+from agent.api.reports.configuration import APPLIED_WITHIN_S, ChangeReport
 from agent.cli import exits
 from agent.cli.common.goals import (
     Goal,
@@ -40,7 +40,6 @@ from agent.cli.ui.sentences import Sentence
 from agent.config.definition import read_definition
 from agent.config.errors import ConfigError
 from agent.config.load import digest_of, parse
-from agent.core import legacy_text
 from agent.core.ids import NodeId, Tag
 from agent.core.phrases import message
 from agent.executor.factory import KitFactory
@@ -48,7 +47,7 @@ from agent.executor.probe import Probe, build_probes
 from agent.reconfig.detached_data import DetachedData, find_detached
 from agent.runtime.comparison.usage import Observer
 from agent.services.hosts import actions, mirror_setup
-from agent.services.hosts.messages import HostReport, HostRequest, Inspect
+from agent.services.hosts.messages import HostReport, HostRequest
 from agent.system.data_overrides import DATA_OVERRIDES
 from agent.system.operation_record import PROTECT
 from recovery_kits.contract import Kit
@@ -157,19 +156,6 @@ class Cluster:
         return {data: number for data, number in found.items() if not is_visible or data.copy.exists()}
 
     @cached_property
-    def outdated(self) -> list[str]:
-        """Return the nodes whose agents support neither host requests nor start guards."""
-        self.require_standbys()
-        try:
-            nodes = self.client.host(self.me, Inspect(hierarchy=_TRIAL)).outdated
-        except NotOffered:
-            return [self.me]
-        for node in self._status.nodes:
-            if node.name in nodes and node.standing == "never-heard":
-                raise StepError(f"the witness {node.name} has not joined yet", "run `sudo kage join` there")
-        return nodes
-
-    @cached_property
     def outage(self) -> Outage:
         """Return the scope of the outage that this run of `kage protect` may cause."""
         return Outage(self.options, shlex.split(tables.command_line(self.options))[1:])
@@ -224,33 +210,27 @@ class Cluster:
         """Have every node validate a configuration, and return the result."""
         return self.client.apply_config(text, dry_run=True, name=_SOURCE, allow=_ALLOW)
 
-    def validate(self, text: str, *, fixable: Collection[tuple[str, str]], standby_command: str) -> None:
+    def validate(self, text: str, *, fixable: Collection[tuple[str, str]]) -> None:
         """Have every node validate a configuration, and raise StepError if one would reject it.
 
-        A finding whose tag and code are in `fixable` is ignored on this node, where the plan fixes it. On
-        another node, `standby_command` fixes it, or the plan does if that is empty.
+        A finding whose tag and code are in `fixable` is ignored, because the plan fixes it.
         """
         report = self.preview(text)
         if report.accepted:
             return
-        refusals = self._refusals_in(report)
+        refusals = report.refusals or []  # There are none if the rejection preceded the nodes' validation.
         unfixable = [item for item in refusals if (item.tag, item.code) not in fixable]
-        unprepared = [
-            item for item in refusals if standby_command and item.node != self.me and item not in unfixable
-        ]
-        if refusals and not (unfixable or unprepared):
+        if refusals and not unfixable:
             return
-        advice = ["fix these problems on the nodes that report them"] if unfixable or not refusals else []
+        advice = ["fix these problems on the nodes that report them"]
         advice += [_AWS_HINT] if any(item.tag.endswith("-route") for item in unfixable) else []
         advice += [
             f"if the witness {node.name} has not joined yet, run `sudo kage join` there"
             for node in self._status.nodes
             if node.witness and node.standing == "never-heard"
         ]
-        if standbys := dict.fromkeys(item.node for item in unprepared):
-            advice.append(f"on {' and '.join(standbys)}, run `sudo {standby_command}`")
         nodes_by_text = defaultdict[str, list[str]](list)
-        for item in (*unfixable, *unprepared):
+        for item in unfixable:
             nodes_by_text[item.text].append(item.node)
         problems = [f"{', '.join(nodes)}: {problem}" for problem, nodes in nodes_by_text.items()]
         tags = [item.tag for item in unfixable if item.tag]
@@ -259,16 +239,6 @@ class Cluster:
             "; ".join([*advice, "then run this command again"]),
             field=_FIELDS_BY_SUFFIX.get(tags[0].rpartition("-")[2], "units") if tags else "",
         )
-
-    def _refusals_in(self, report: ChangeReport) -> list[RefusalView]:
-        """Return the nodes' reasons for a rejection. There are none if it preceded their validation."""
-        if report.refusals is not None:
-            return report.refusals
-        refusals = []
-        for node, line in legacy_text.split_refusals(report.text, [node.name for node in self._status.nodes]):
-            tag, code = legacy_text.identify_finding(line)
-            refusals.append(RefusalView(node=node, text=line, tag=tag, code=code))
-        return refusals
 
     def change(self, edit: Callable[[str], str]) -> None:
         """Edit the active configuration and apply it on every node, as `kage config apply` does."""

@@ -21,7 +21,6 @@ from agent.cli.guided.protect import (
     overview,
     procedure,
     reobservation,
-    standby,
     tables,
     takeover,
 )
@@ -31,10 +30,8 @@ from agent.cli.guided.protect.migration import journal_path
 from agent.cli.guided.protect.result import report_result
 from agent.cli.guided.steps import Outcome, StepError, recording_cause, recording_failure, run_plan
 from agent.cli.ui.sentences import Sentence
-from agent.cli.ui.terminal import print_line
 from agent.config.toml.editor import ConfigEditError
 from agent.core.phrases import message
-from agent.system.instance_lock import share_directory
 from agent.system.operation_record import ADD_DIRECTORY, PROTECT
 
 _Planned = TypeVar("_Planned")
@@ -63,19 +60,6 @@ def _run_and_report(options: Namespace, kills: KillReporter) -> int:
 def _run(options: Namespace, kills: KillReporter) -> int:
     cluster, services = Cluster(options), ", ".join([options.service, *options.more_services])
     cluster.kills = kills
-    if options.standby:
-        if options.test:
-            raise StepError(
-                "--test cannot be used with --standby", "test on the node that has the service", exits.USAGE
-            )
-        outcome = run_plan(
-            f"Prepare {cluster.me} as a standby for {services}:", standby.plan_standby(cluster), options
-        )
-        if outcome is not Outcome.DRY_RUN and not options.json:
-            print_line(
-                f"{cluster.me} is prepared. Next, run `kage protect` on the node that has the service."
-            )
-        return exits.OK
     discovery = _plan(Discovery, cluster)
     subjects = [discovery.name, *discovery.arguments]  # Another --name must not admit the same application.
     with ExitStack() as scope:
@@ -85,8 +69,6 @@ def _run(options: Namespace, kills: KillReporter) -> int:
         cluster.claim = claim = Claim(options, discovery.name, holder)
         claim.require_admission(PROTECT, ADD_DIRECTORY)
         journal = journal_path(cluster, claim.name)
-        if holder and not claim.is_supported:  # An older agent recognises a running command by this lock.
-            scope.enter_context(share_directory(journal.parent))
         with claim.ending(journal.exists):
             plan, outcome = _plan_and_apply(cluster, claim, services)
     if outcome is Outcome.DRY_RUN:

@@ -46,7 +46,7 @@ def expects_clients(cluster: Cluster, name: str) -> bool:
 
 def inspect(cluster: Cluster, name: str, node: str, *, units: Sequence[str], address: str) -> Coverage:
     """Return where the units listen on a node. The result has no units if that cannot be determined."""
-    with suppress(ApiError, StepError):  # An agent before 0.7.0 rejects the request.
+    with suppress(ApiError, StepError):  # The node is unreachable, or cannot list its sockets.
         request = ListSockets(hierarchy=name, units=list(units), address=address)
         if units and (coverage := cluster.change_host(node, request).coverage):
             return coverage

@@ -1,7 +1,7 @@
 """Finds and checks the database server of an application, and moves one that cannot keep its unit.
 
-A *standalone* server is started by its kit, directly on the mirror. That layout remains for a cluster with an
-agent before 0.4.0, for a move that such an agent has begun, and for a data directory that is a mount point.
+A *standalone* server is started by its kit, directly on the mirror. That layout serves a data directory
+that is a mount point, and a move that release 0.3.0 has begun and recorded.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from agent.services.hosts.record import pending_settings_path
 from agent.system import procfs
 from agent.system.atomic_file import replace_file
 from agent.system.manual import page
+from agent.system.text import shell_word
 from agent.system.unit_properties import split_list
 from recovery_kits.contract import CommandFailed, Health, KitError, VerifiesTakeover
 from recovery_kits.linux import selinux
@@ -57,7 +58,10 @@ def find_hierarchy(cluster: Cluster, engine: Engine, service: str) -> str | None
     managers = {unit: managing_hierarchy(cluster, unit) for unit in engines.find_units(engine, service)}
     for unit, manager in managers.items():
         if manager is None and host.is_running(unit):
-            cli = "to protect that one too, add --name with a new name; to stop it, use --standby"
+            cli = (
+                "to protect that one too, add --name with a new name; "
+                f"to stop it, run `systemctl disable --now {shell_word(unit)}`"
+            )
             raise StepError(
                 f"{protected[0]} already has a database, and {unit} runs another one on {cluster.me}",
                 Sentence(message("guided-other-name"), cli=cli),

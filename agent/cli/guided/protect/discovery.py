@@ -72,11 +72,11 @@ class Discovery:
         new = [service for service in self.named if service not in self._homes]
         servers = self._find_servers(new)
         named = [*servers, *(service for service in new if not find_engine(service))]
-        # Without guards, each further unit would have to be prepared by hand on the standbys.
-        expands = bool(named) and (bool(servers) or not cluster.outdated)
-        reasons = graph.expand(named, self._managed) if expands else dict.fromkeys(named, "")
+        reasons = graph.expand(named, self._managed) if named else {}
         servers |= self._find_servers([unit for unit in reasons if unit not in named])
         paths = self._find_paths(servers, has_units=bool(reasons))
+        if reasons or paths:
+            cluster.require_standbys()
         is_standalone = self._is_standalone(servers, list(reasons), paths)
         for unit in reasons:
             self._require_manageable(unit)
@@ -89,7 +89,7 @@ class Discovery:
                 tag=tags[unit],
                 depends_on=[*self._existing_dependencies(unit), *(tags[other] for other in before)],
                 state=system.unit_state(unit),
-                guarded=unit.endswith(GUARDABLE) and not cluster.outdated and not is_standalone,
+                guarded=unit.endswith(GUARDABLE) and not is_standalone,
                 jobs=graph.values(unit, "Triggers", "ConsistsOf"),
                 server=servers.get(unit),
                 check=self.check if unit == self.checked else None,
@@ -224,9 +224,7 @@ class Discovery:
     ) -> bool:
         """Return whether the database must run without its unit. Raise StepError if it is not alone."""
         cluster = self._cluster
-        if paths and cluster.outdated:
-            reason, hint = f"{', '.join(cluster.outdated)} runs an older agent", "upgrade every node first"
-        elif mounted := [item.data for item in servers.values() if mounts_in(Path(item.data))]:
+        if mounted := [item.data for item in servers.values() if mounts_in(Path(item.data))]:
             reason, hint = (
                 f"{mounted[0]} has a filesystem of its own",
                 f"see {page('docs/how-to/convert-to-mirror.md')}",

@@ -160,7 +160,7 @@ class Exports:
                 f"repeat this command, and mount the directories from {self._ip}",
             )
         request = Inspect(hierarchy=name, units=list(HOST_UNITS))
-        states = {node: cluster.change_host(node, request).units for node in nodes if not cluster.outdated}
+        states = {node: cluster.change_host(node, request).units for node in nodes}
         if busy := [
             node
             for node, units in states.items()

@@ -43,10 +43,8 @@ from agent.cli.guided.protect.tree_copy import measure
 from agent.cli.guided.steps import Step, StepError
 from agent.cli.ui.sentences import Paragraph, Sentence
 from agent.cli.ui.terminal import ProgressLine, print_line
-from agent.core.enums import GROWTH_REASON
 from agent.core.legacy_text import is_growth_reason
 from agent.core.phrases import message
-from agent.core.protocol_version import OPERATION_VERSION
 from agent.services.hosts import directories
 from agent.services.hosts.messages import HostError, HostReport, Inspect
 from agent.services.hosts.mirror_setup import mount_point
@@ -170,8 +168,7 @@ class Growth:
     def _verify(self) -> tuple[list[str], dict[str, HostReport]]:
         """Check all nodes, and return the notes for the plan and the nodes' reports."""
         cluster, application, name, view = self._cluster, self._application, self._name, self._view()
-        if cluster.outdated:
-            raise StepError(f"{cluster.outdated[0]} runs an older agent", "upgrade every node first")
+        cluster.require_standbys()
         if view.owner not in {None, cluster.me}:
             hint = f"run this command on {view.owner}, which has the current files"
             raise StepError(f"{name} runs on {view.owner}", hint)
@@ -192,9 +189,7 @@ class Growth:
         notes += advice.describe_data_packages(list(map(Path, application.paths)), application.uses)
         codes = ("missing-source", "missing-mount-point", "hidden-files")
         fixable = {(directory.tag, code) for directory in application.directories for code in codes}
-        cluster.validate(
-            self._with_mounts(cluster.text) + exports.tables, fixable=fixable, standby_command=""
-        )
+        cluster.validate(self._with_mounts(cluster.text) + exports.tables, fixable=fixable)
         notes += ["a second plan adds the NFS export after this move."] if exports.tags else []
         return notes, reports
 
@@ -286,9 +281,7 @@ class Growth:
 
         cluster = self._cluster
         self._withhold_units()
-        has_older_agent = cluster.client.status().protocol_version < OPERATION_VERSION
-        reason = GROWTH_REASON if has_older_agent else MAINTENANCE_REASON
-        _require_accepted(cluster.client.maintain(self._name, for_ms=MAINTENANCE_MS, why=reason))
+        _require_accepted(cluster.client.maintain(self._name, for_ms=MAINTENANCE_MS, why=MAINTENANCE_REASON))
         cluster.await_goal(self._name, is_protected)
         if self._view().owner != cluster.me:
             raise StepError(f"{self._name} has left {cluster.me} in the meantime")

@@ -28,6 +28,7 @@ from agent.cli.guided.steps import Step, StepError
 from agent.cli.ui.sentences import Paragraph
 from agent.doctor.collect import describe_cloud
 from agent.doctor.contract import FactUnavailableError
+from agent.system.devices import AUTO
 from recovery_kits.aws.retry import with_retries
 from recovery_kits.contract import ALWAYS, Service
 
@@ -92,7 +93,7 @@ class OutsideClients:
             )
         self._require_write_access(entry)
         keys = {"kit": kit, "depends_on": self._service_tags, **entry.identity, **entry.settings}
-        keys |= {"device": address.device_setting(cluster)} if kit == "elastic-ip" else {}
+        keys |= {"device": AUTO} if kit == "elastic-ip" else {}
         table = tables.resource_table(name, tag, f"Points the {entry.summary} at the active node.", keys)
         add = partial(address.add_resources, cluster, name, table, [tag])
         self.steps.append(Step(entry.summary, add, detail=Paragraph(toml=table)))

@@ -23,7 +23,6 @@ from agent.cli.guided.steps import UNFINISHED, Step, StepError
 from agent.cli.ui.sentences import Sentence
 from agent.config.load import parse
 from agent.core.phrases import message
-from agent.core.protocol_version import PREVIEW_VERSION
 from agent.i18n import in_english
 from agent.runtime.comparison.directions import describe_copy
 from agent.runtime.comparison.scope import Scope
@@ -32,7 +31,7 @@ from agent.services.config_files import disk
 from agent.services.config_files.descriptions import describe_error
 from agent.services.config_files.follow import bindings, plan
 from agent.services.config_files.follow.staging import list_paths
-from agent.services.hosts.messages import HostError, Inspect
+from agent.services.hosts.messages import HostError
 from agent.services.hosts.record import pending_preparation_path
 from agent.system.atomic_file import replace_file
 from agent.system.readiness_checks import CheckId
@@ -78,10 +77,6 @@ class Preparation:
         """
         cluster = self._cluster
         if not (self._units and self._standbys):
-            return []
-        if cluster.client.host(cluster.me, Inspect(hierarchy=self._name)).protocol_version < PREVIEW_VERSION:
-            if cluster.options.follow:
-                self.notes.append(Sentence(message("note-prepare-old", name=self._name), "standbys"))
             return []
         comparisons = self._compare(self.notes, presumes=True)
         self.is_compared = len(comparisons) == len(self._standbys)

@@ -65,7 +65,6 @@ from agent.config.edit import with_nodes
 from agent.core.phrases import message
 from agent.services.hosts import system
 from agent.services.hosts.messages import HostError, HostReport
-from agent.system.text import shell_word
 from recovery_kits.systemd import guard
 
 _FAILURES = (ApiError, HostError, OSError, StepError)
@@ -217,8 +216,7 @@ class Procedure:
         cluster.require_standbys()
         reports = dict[str, HostReport]()
         if application.units and not self._is_copied:
-            nodes = [] if cluster.outdated else self._all_nodes
-            reports = {node: preflight.inspect_host(cluster, application, node) for node in nodes}
+            reports = {node: preflight.inspect_host(cluster, application, node) for node in self._all_nodes}
             if self._existing:
                 self._findings += preflight.require_attached_data(cluster, application)
             preflight.require_working(cluster, application, self._active)
@@ -230,8 +228,6 @@ class Procedure:
                 self._findings += preflight.require_movable_data(cluster, application, usages, reports)
         text = self._storage.tables if self._storage and not self._storage.is_configured else ""
         text += self._unit_tables() + address_tables
-        named = f" --hierarchy {name}" if self._storage and cluster.options.hierarchy else ""
-        commands = (f"kage protect {shell_word(unit)} --standby{named}" for unit in self._discovery.named)
         cluster.validate(
             with_nodes(
                 self._with_accepted(self._with_compared(tables.append(cluster.text, text))),
@@ -239,7 +235,6 @@ class Procedure:
                 self._all_nodes,
             ),
             fixable=set(self._fixable_findings()),
-            standby_command=" && sudo ".join(commands) if cluster.outdated else "",
         )
         return reports
 
@@ -262,7 +257,7 @@ class Procedure:
         return tables.with_entries(text, self._name, "compare", self._application.compare)
 
     def _find_used(self) -> list[str]:
-        """Return the entries for `uses` if every node accepts that key, and add the notes about them."""
+        """Return the entries for `uses` if every node accepts them, and add the notes about them."""
         cluster, application, name = self._cluster, self._application, self._name
         moving = [*self._data, *map(str, advice.list_mount_points(cluster, name))]
         entries, notes = compared.find_usage(name, application, cluster.observer, moving)
@@ -356,8 +351,8 @@ class Procedure:
     def _commit(self) -> None:
         cluster, name = self._cluster, self._name
         if not self._migration:
-            if node := cluster.me if cluster.outdated else self._active:
-                self._prepare(node)
+            if self._active:
+                self._prepare(self._active)
             if self._active == cluster.me:
                 stopped = [unit for unit in self._application.units if not unit.state.running]
                 for unit in (unit for unit in stopped if unit.state.guarded):

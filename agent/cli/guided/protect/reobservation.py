@@ -20,7 +20,6 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from agent.api.errors import NotOffered
 from agent.cli.guided.protect import advice, compared, tables, takeover, trial
 from agent.cli.guided.protect.application import Application, Unit
 from agent.cli.guided.protect.cluster import Cluster, Plan, Table
@@ -150,6 +149,6 @@ def _list_entries(table: Table) -> set[Path]:
 
 def _read_history(cluster: Cluster, name: str) -> Iterator[Table]:
     """Yield the earlier tables of a hierarchy, back to its creation."""
-    with suppress(NotOffered, tomllib.TOMLDecodeError, KeyError):
+    with suppress(tomllib.TOMLDecodeError, KeyError):
         for version in reversed(cluster.client.versions()):
             yield tomllib.loads(version.text.removeprefix("\ufeff"))["hierarchy"][name]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
@@ -31,12 +30,9 @@ from agent.executor.port_checks import require_open_port
 from agent.system.readiness_checks import CheckId, effect_of, identify
 from agent.system.service_view import is_untested
 from agent.system.text import shell_word
-from recovery_kits.systemd.kit import SystemdKit
 
 POLL_INTERVAL_S = 2.0
 CONNECT_TIMEOUT_S = 5.0
-# A new standby looks for a running instance of a unit after half of the check interval, and then reports it.
-FIRST_PROBE_S = SystemdKit.default_check_interval_ms / 2_000 + 3.0
 # A standby may need this long for its next probe, or for an extended lease to end.
 SETTLE_S = 60.0
 _COPYABLE = {CheckId.SETTINGS_DIFFER, CheckId.FILE_DIFFERS, CheckId.CHANGED_ON_OWNER}
@@ -47,13 +43,6 @@ def report_result(cluster: Cluster, plan: Plan) -> int:
     """Print where the service runs and whether its standbys are ready, and return the exit code."""
     name, options = plan.hierarchy, cluster.options
     cluster.await_in_service(name)
-    # Older agents cannot prepare a standby, so the service may still be running there.
-    if (
-        any(not step.done for step in plan.steps)
-        and cluster.resources("systemd", of=name)
-        and cluster.outdated
-    ):
-        time.sleep(FIRST_PROBE_S)
     standbys, resync = _await_standbys(cluster, name, is_repeated=all(step.done for step in plan.steps))
     view = cluster.view(name)
     if view is None or view.owner is None:
@@ -186,7 +175,7 @@ def _with_strays(cluster: Cluster, name: str, standby: StandbyView) -> StandbyVi
         ShortfallView(
             about=tag,
             problem=_STRAY,
-            remedy=f"on {standby.node}, run `sudo kage protect {shell_word(resource.get('unit'))} --standby`",
+            remedy=f"on {standby.node}, run `sudo systemctl stop {shell_word(resource.get('unit'))}`",
             check=CheckId.STRAY.value,
         )
         for _, tag, resource in cluster.resources("systemd", of=name)

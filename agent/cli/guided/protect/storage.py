@@ -12,7 +12,6 @@ import sys
 from argparse import Namespace
 from collections.abc import Sequence
 from contextlib import redirect_stdout, suppress
-from functools import partial
 from io import StringIO
 from itertools import count
 from pathlib import Path
@@ -22,7 +21,6 @@ from agent.api.reports.mirrors import DiskDetails, MirrorReport
 from agent.cli import exits
 from agent.cli.common.polling import Observation, Waiter
 from agent.cli.common.resync_estimate import describe_full_resync
-from agent.cli.guided import host
 from agent.cli.guided.protect import tables
 from agent.cli.guided.protect.cluster import Cluster, Table
 from agent.cli.guided.protect.tree_copy import total_bytes
@@ -33,14 +31,11 @@ from agent.cli.ui.sentences import Paragraph, Sentence
 from agent.cli.ui.units import format_bytes
 from agent.config.toml.positions import show_key
 from agent.core.phrases import message
-from agent.services.hosts import mirror_setup
-from agent.services.hosts.directories import make_mount_point
 from agent.services.hosts.messages import DiskState, HostReport, Inspect, ListDisks, PrepareMirror
 from agent.services.hosts.mirror_setup import BLANK_DISK_HINT, mount_point
 from agent.system.manual import page
 from agent.system.programs import find_program
 from recovery_kits.linux.disks import (
-    INSTANCE_STORE_MODEL,
     INSTANCE_STORE_RISK,
     ebs_volume_id,
     is_same_device,
@@ -55,21 +50,6 @@ POLL_INTERVAL_S = 1.0
 USABLE_SHARE = 0.85  # The mirror and the filesystem need the rest of the disk for their metadata.
 ASSUMED_BYTES_PER_S = 50e6  # The default throughput of an EBS volume, shared with the mirror's first resync.
 RESTART_S = 10  # The usual time to stop a server, apply the configuration and start the server again.
-
-
-@host.step_errors()
-def plan_host(name: str) -> list[Step]:
-    """Return the steps that prepare this node for the mirror and the filesystem without its agent."""
-    point = mount_point(name)
-    return [
-        Step(f"mount point {point}", partial(make_mount_point, point), done=point.is_dir()),
-        Step(
-            "mdadm's automatic assembly and monthly check disabled",
-            mirror_setup.configure_mdadm,
-            done=not mirror_setup.needs_mdadm_change(),
-            mark="~",
-        ),
-    ]
 
 
 def require_first_node(cluster: Cluster, name: str) -> None:
@@ -102,7 +82,7 @@ def describe_free_disks(cluster: Cluster) -> str:
     """Return the lines that end a hint with each node's blank EBS volumes, or "" if no node has one."""
     reports = dict[str, HostReport]()
     for node in cluster.nodes:
-        with suppress(ApiError, StepError):  # The node is unreachable, or its agent is older.
+        with suppress(ApiError, StepError):  # The node is unreachable.
             reports[node] = cluster.change_host(node, ListDisks(hierarchy="mirror"))
     if not any(report.free_disks for report in reports.values()):
         return ""
@@ -197,11 +177,9 @@ class Storage:
 
     def _require_usable_disks(self, data_bytes: int) -> None:
         disks = dict[str, DiskDetails]()
-        for node in self._reachable_nodes():
+        for node in self._disks:
             if disk := self._describe_disk(node):
-                # An agent of 0.4.0 reveals the model only in the stable name.
-                is_ephemeral = disk.is_instance_store or INSTANCE_STORE_MODEL.replace(" ", "_") in disk.path
-                if is_ephemeral and not self._cluster.options.use_instance_store:
+                if disk.is_instance_store and not self._cluster.options.use_instance_store:
                     text = f"{self._disks[node]} on {node} {INSTANCE_STORE_RISK}"
                     hint = "use an EBS volume, or add --use-instance-store if the data may be lost when all "
                     hint += "nodes stop"
@@ -245,10 +223,6 @@ class Storage:
             hint = Sentence(message("hint-blank-volume"), cli=error.hint) if error.hint else ""
             text = Sentence(message("mistake-disk-unusable", why=error.text), cli=error.text)
             raise StepError(text, hint, error.code, field=f"disks.{node}") from error
-
-    def _reachable_nodes(self) -> list[str]:
-        """Return the nodes that take host requests. The mirror's kit checks the others later."""
-        return [self._cluster.me] if self._cluster.outdated else list(self._disks)
 
     def _is_created(self) -> bool:
         # A deleted hierarchy of the same name leaves its in-sync set behind.
@@ -315,7 +289,7 @@ class Storage:
     def _create(self) -> None:
         cluster, options = self._cluster, self._cluster.options
         if not self.is_configured:
-            for node in self._reachable_nodes():
+            for node in self._disks:
                 cluster.change_host(node, PrepareMirror(hierarchy=self.name))
             cluster.add(self.tables)
         try:

@@ -127,7 +127,7 @@ def run_test(cluster: Cluster, name: str) -> int:
             hint = f"{REMEDY}; if the name is harmless, confirm the test on a terminal, without --json"
             raise StepError(f"the test did not start: {risk}", hint)
     hosts = [standby]
-    if data.paths and standby not in cluster.outdated:
+    if data.paths:
         hosts.append(cluster.client.host(standby, Inspect(hierarchy=name)).host_name)
     before = data.counterparts(hosts)
     drill = {"event": "in-service", "name": name, "node": standby, "back": True, "yes": True}

@@ -57,7 +57,6 @@ class FreshRestore(Restore):
 
     def _require_supported(self, view: HierarchyView) -> None:
         super()._require_supported(view)
-        self._require_current_release("mount a filesystem while it is being replaced")
         if self._choices.keeps_added:
             raise StepError("a fresh filesystem keeps no files", "use --added set-aside")
 

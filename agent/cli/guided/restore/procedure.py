@@ -44,7 +44,6 @@ from agent.cli.guided.steps import StepError, ignore_signals
 from agent.cli.operate.service import start_steps
 from agent.cli.operate.snapshot_retention import HOLD
 from agent.cli.ui.terminal import ProgressLine, confirm_by_typing, print_error, print_line
-from agent.core.protocol_version import OPERATION_VERSION, RESTORE_MARKER_VERSION
 from agent.executor.restore_gate import start_lock_path
 
 
@@ -188,26 +187,11 @@ class Restore:
             self._exchange.open()
         return True
 
-    def _require_current_release(self, risk: str) -> None:
-        if self._client.status().protocol_version < OPERATION_VERSION:
-            raise StepError(
-                f"a node is not known to run release 0.6.0 or later, so it could {risk}",
-                "upgrade all nodes; `kage node list` shows their versions",
-            )
-
     def _require_supported(self, view: HierarchyView) -> None:
         if view.owner not in {None, self._layout.me}:
             raise StepError(
                 f"{self._name} is in service on {view.owner}", f"run this command on {view.owner}"
             )
-        if self._client.status().protocol_version < RESTORE_MARKER_VERSION:
-            raise StepError(
-                "a node is not known to run release 0.5.0 or later, so it could start the service on "
-                "half-restored data",
-                "upgrade all nodes; `kage node list` shows their versions",
-            )
-        if self._choices.added:
-            self._require_current_release("finish the restore without regard to --added")
         if self._layout.is_asynchronous and len(self._layout.roots) > 1:
             raise StepError(
                 f"the mirrors of {self._name} lag independently, so a takeover could mix their data",

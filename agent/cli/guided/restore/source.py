@@ -15,7 +15,7 @@ from agent.cli.guided.restore.staging import Tree
 
 
 class Choices(NamedTuple):
-    """The options that a caller of release 0.5.0 does not pass."""
+    """The options that determine how a backup is restored."""
 
     added: str | None
     initialization_rate: int | None

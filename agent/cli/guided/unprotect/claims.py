@@ -10,8 +10,6 @@ from contextlib import ExitStack
 
 from agent.cli.guided.claim import Claim
 from agent.cli.guided.unprotect.records import handover_path
-from agent.services.hosts.removal import DIRECTORY
-from agent.system.instance_lock import share_directory
 from agent.system.operation_lock import Holder
 from agent.system.operation_record import UNPROTECT
 
@@ -31,10 +29,6 @@ class Claims(ExitStack):
         claim = self._local[name] = Claim(self._options, name, self._holder)
         claim.require_admission(UNPROTECT)
         self.enter_context(claim.ending(handover_path(self._options.state_dir, name).exists))
-        if (
-            self._holder and not claim.is_supported
-        ):  # An older agent recognises a running command by this lock.
-            self.enter_context(share_directory(self._options.state_dir / DIRECTORY))
         return claim
 
     def add_remote(self, name: str) -> None:

@@ -7,7 +7,6 @@ point.
 Invariants:
 - Staged data is installed only if the receipt has the handover's id. A handover that a failover or a manual
   deletion of the hierarchy has overtaken therefore never starts the service on stale data.
-- A configuration that release 0.4.0 can read stays readable: there, the receipt is only a comment.
 """
 
 from __future__ import annotations
@@ -18,10 +17,8 @@ import msgspec
 
 from agent.cli.guided.steps import StepError
 from agent.config import records
-from agent.config.additions import find_additions
 from agent.config.deletion import delete_hierarchy, without_comments
 from agent.config.toml.editor import TomlEditor
-from agent.core.protocol_version import RECORDS_SINCE
 from agent.services.hosts.removal import DIRECTORY
 from agent.system.atomic_file import replace_file
 from agent.system.documents import DamagedDocumentError, read_document
@@ -113,16 +110,11 @@ def without_hierarchy(text: str, receipt: Receipt) -> str:
     } | {_RECEIPT_KEY + receipt.name: _fields_of(receipt)}
     editor = TomlEditor(without_comments(records.without_receipt_comments(text), ("hierarchy", receipt.name)))
     delete_hierarchy(editor, receipt.name)
-    as_data = set(records.read_keys(editor.values))
-    if max(find_additions(editor.values).values(), default=0) >= RECORDS_SINCE:
-        as_data.add(_RECEIPT_KEY + receipt.name)
     if records.RECEIPTS in editor.values:  # It is rewritten, because no header can extend an inline table.
         editor.delete((records.RECEIPTS,))
     # A comment belongs to the table above it and is deleted with that table, so the comments come first.
     comments = "".join(f"{records.render_comment(*item)}\n" for item in receipts.items())
-    tables = "".join(
-        f"\n{records.render_receipt_table(key, fields)}" for key, fields in receipts.items() if key in as_data
-    )
+    tables = "".join(f"\n{records.render_receipt_table(key, fields)}" for key, fields in receipts.items())
     return comments + editor.text().removeprefix("\ufeff") + tables
 
 

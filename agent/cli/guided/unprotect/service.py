@@ -30,7 +30,6 @@ from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.phrases import Text, message
-from agent.core.protocol_version import OPERATION_VERSION
 from agent.services.hosts import removal
 from agent.services.hosts.messages import Delegate, HostError, HostReport, Inspect, Retire
 from agent.system.manual import page
@@ -172,9 +171,6 @@ class Planner:
         if view.owner in self.absent:
             hint = "wait until it returns or another node has taken over; `kage status` shows the next step"
             raise StepError(f"{view.owner}, the active node of {name}, is not reachable", hint)
-        outdated = host.require_success(self.me, self.client.host(self.me, Inspect(hierarchy=name))).outdated
-        if older := [node for node in outdated if node in view.nodes and node not in self.absent]:
-            raise StepError(f"{older[0]} runs an earlier release", "upgrade it first; nothing was changed")
 
     def _require_no_move(self, view: HierarchyView) -> None:
         """Raise StepError if a node needs the mirror in order to finish or undo `kage protect`."""
@@ -345,9 +341,9 @@ class Planner:
     def _remote_step(self, name: str, node: str) -> Step:
         def run(*, dry_run: bool = False) -> list[remote.PlannedStep]:
             keeps, attempt = self.options.keep_address, remote.new_attempt()
-            request = Delegate(hierarchy=name, attempt=attempt, dry_run=dry_run, keep_address=keeps)
-            if self.status.protocol_version >= OPERATION_VERSION:
-                request = replace(request, user=local_user())
+            request = Delegate(
+                hierarchy=name, attempt=attempt, dry_run=dry_run, keep_address=keeps, user=local_user()
+            )
             result = remote.run(self.client, node, request)
             self.report.notes += result.notes
             self.report.problems += result.problems

@@ -6,7 +6,6 @@ from __future__ import annotations
 import json
 import os
 import sys
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +14,6 @@ from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
 
 KEY = "cluster.key"
-REPLICATION_PATH = '\ncomm_path = "replication"\n'
 CONFIG = Config(connect_timeout=5, read_timeout=10, retries={"mode": "standard", "total_max_attempts": 3})
 ERROR_HINTS = {
     "ParameterNotFound": "it does not exist yet. Terraform writes it after the resources that it names",
@@ -43,8 +41,7 @@ def main() -> None:
     ssm = boto3.client("ssm", region_name=parameters.pop("region"), config=CONFIG)
     for file, parameter in parameters.items():
         if file != KEY or not (folder / KEY).exists():
-            text = fetch(ssm, parameter)
-            write_atomically(folder / file, text if file == KEY else for_installed_release(text))
+            write_atomically(folder / file, fetch(ssm, parameter))
 
 
 def fetch(ssm: Any, parameter: str) -> str:
@@ -58,22 +55,6 @@ def fetch(ssm: Any, parameter: str) -> str:
         sys.exit(f"kagemusha-configure: {parameter}: {ERROR_HINTS.get(code, error)}{hint}")
     except (BotoCoreError, RuntimeError) as error:  # RuntimeError: the clock is not set yet.
         sys.exit(f"kagemusha-configure: {parameter}: {error}")
-
-
-def for_installed_release(config: str) -> str:
-    """Remove the mirror's `comm_path` from `config` if the installed agent is too old to accept that key."""
-    if REPLICATION_PATH not in config or agent_knows_comm_path():
-        return config
-    print("kagemusha-configure: this release has no comm_path; the mirror uses the first comm path")
-    return config.replace(REPLICATION_PATH, "\n")
-
-
-def agent_knows_comm_path() -> bool:
-    """Return whether the installed agent supports the mirror's `comm_path` key."""
-    try:
-        return hasattr(import_module("recovery_kits.mirror.parameters").MirrorParameters, "comm_path")
-    except (ImportError, AttributeError):  # A later release may have moved the class.
-        return True
 
 
 def write_atomically(path: Path, text: str) -> None:

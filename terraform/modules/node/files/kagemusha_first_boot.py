@@ -74,7 +74,6 @@ def main(arguments: list[str]) -> None:
             install_ssm_agent(packages, settings)
         elif arguments:
             install(packages, arguments[0], arguments[1], settings)
-            install_nbdkit_if_needed(packages, settings)
         else:
             first_boot(packages, settings)
     except SetupError as error:
@@ -115,7 +114,6 @@ def set_up_agent(packages: Apt | Dnf, settings: dict[str, Any]) -> None:
         if not settings["package"]:
             raise SetupError("the image has no kagemusha package, and `package` is not set")
         install(packages, settings["package"]["source"], settings["package"]["sha256"], settings)
-    install_nbdkit_if_needed(packages, settings)
     if not has_configuration():
         log("fetching cluster.toml and the cluster key")
         run("kagemusha-configure")
@@ -132,12 +130,6 @@ def install_required(packages: Apt | Dnf, *names: str) -> None:
         if missing := [name for name in missing if not packages.has(name)]:
             remedy = "Check the name, enable a repository that has it, or add it to the image"
             raise SetupError(f"required package not installed: {', '.join(missing)}. {remedy}")
-
-
-def install_nbdkit_if_needed(packages: Apt | Dnf, settings: dict[str, Any]) -> None:
-    """Install nbdkit for a mirror if the agent's package suggests it, as those of earlier releases do."""
-    if settings.get("mirror", True) and "nbdkit" in output(*packages.suggestions, "kagemusha"):
-        install_required(packages, "nbdkit")
 
 
 def initialise(disk: str | None) -> None:
@@ -277,7 +269,6 @@ class Apt:
 
     suffix, ssm, gpgv = ".deb", "debian_{}/amazon-ssm-agent.deb", "gpgv"
     mdadm = Path("/etc/mdadm/mdadm.conf")
-    suggestions = ("dpkg-query", "--show", "--showformat=${Suggests}")
     _install = (
         "apt-get",
         "install",
@@ -307,7 +298,6 @@ class Dnf:
 
     suffix, ssm, gpgv = ".rpm", "linux_{}/amazon-ssm-agent.rpm", "gnupg2"
     mdadm = Path("/etc/mdadm.conf")
-    suggestions = ("rpm", "--query", "--suggests")
     _install = ("dnf", "install", "--assumeyes", "--setopt=install_weak_deps=0")
 
     def has(self, package: str) -> bool:
