@@ -20,6 +20,11 @@ HERE = Path(__file__).parent
 TLS_DEFAULT_CHANGE = ".tls: False became None"
 # An existing mirror keeps its bitmap. The default of 64 KiB failed on most disks from 2 GiB up.
 CHUNK_DEFAULT_CHANGE = ".bitmap_chunk_kib: 64 became None"
+# The key `defaults` is accepted and has no effect, so the model does not list the hierarchies that set it.
+DEFAULTS_KEY_CHANGE = "cluster.toml: hierarchy.* HierarchyTable: defaults: default: '0.5' became None"
+DEFAULTS_MODEL_CHANGES = (".with_new_defaults is gone", ".with_0_7_defaults is gone")
+# The deleted messages. List an id here only if no release has stored it in an event.
+DELETED_MESSAGES = {"hint-upgrade", "mistake-needs-upgrade"}
 
 
 def without_wording(value: Any) -> Any:
@@ -38,7 +43,8 @@ def without_wording(value: Any) -> Any:
 def test_external_interface_of_release_has_no_breaking_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("KAGE_CONFIG", "KAGE_SOCKET", "KAGE_STATE_DIR"):
         monkeypatch.delenv(name, raising=False)
-    assert list(breaking_changes(offered(ROOT), recorded(PREVIOUS_RELEASE, "offered.json"))) == []
+    changes = breaking_changes(offered(ROOT), recorded(PREVIOUS_RELEASE, "offered.json"))
+    assert list(changes) == [DEFAULTS_KEY_CHANGE]
 
 
 @pytest.mark.slow
@@ -63,7 +69,7 @@ def test_released_configuration_files_keep_meaning_and_digest(commit: str, name:
     assert [
         each
         for each in missing(without_wording(plain(config)), without_wording(then))
-        if not each.endswith((TLS_DEFAULT_CHANGE, CHUNK_DEFAULT_CHANGE))
+        if not each.endswith((TLS_DEFAULT_CHANGE, CHUNK_DEFAULT_CHANGE, *DEFAULTS_MODEL_CHANGES))
     ] == []
     assert digest in {config.digest, config.text_digest}, (
         "by which its agents tell whether peers have the same"
@@ -73,7 +79,9 @@ def test_released_configuration_files_keep_meaning_and_digest(commit: str, name:
 @pytest.mark.parametrize("commit", LATER_RELEASES)
 def test_released_message_ids_keep_their_placeholders(commit: str) -> None:
     """Stored events use these ids, and supply only these values."""
-    assert missing(message_ids(), recorded(commit, "messages.json")) == []
+    released = recorded(commit, "messages.json")
+    stored = {id_: placeholders for id_, placeholders in released.items() if id_ not in DELETED_MESSAGES}
+    assert missing(message_ids(), stored) == []
 
 
 def test_removed_changed_and_newly_required_names_are_reported() -> None:
