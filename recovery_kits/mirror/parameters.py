@@ -81,7 +81,7 @@ class MirrorParameters:
             description="The name of the comm path that carries the replication traffic. The other comm "
             "paths are used if it fails. Defaults to the comm path with the highest priority.",
             examples=["replication"],
-            extra={"since": 3, "safe": True},
+            extra={"safe": True},
         ),
     ] = None
     bitmap_chunk_kib: Annotated[
@@ -104,7 +104,6 @@ class MirrorParameters:
             "By default, there is no limit.",
             ge=0,
             examples=[4],
-            extra={"since": 5},
         ),
     ] = None
     tls: Annotated[
@@ -144,7 +143,6 @@ class MirrorParameters:
         Meta(
             description="This parameter has no effect. To shorten the resyncs of a mirror with a coarse "
             "bitmap, run `kage mirror rebuild-bitmap TAG --kind fine`.",
-            extra={"since": 4},
         ),
     ] = False
 

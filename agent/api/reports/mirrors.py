@@ -68,7 +68,7 @@ class DiskDetails(msgspec.Struct, frozen=True, kw_only=True):
     why: str = ""
     converted: bool = False  # The disk holds a replica that `convert` created from a filesystem.
     filesystem: str = ""  # "ext4" or "xfs" if the disk holds such a filesystem instead of a replica.
-    volume: str = ""  # The ID of the EBS volume, if the disk is one. An agent before 0.7.0 reports none.
+    volume: str = ""  # The ID of the EBS volume, if the disk is one.
 
 
 class BitmapDetails(msgspec.Struct, frozen=True, kw_only=True):
@@ -76,7 +76,7 @@ class BitmapDetails(msgspec.Struct, frozen=True, kw_only=True):
 
     chunk_bytes: int = 0  # 0 if the mirror currently has no bitmap.
     preferred_chunk_bytes: int = 0  # The chunk size that `rebuild-bitmap` would set.
-    fine: bool | None = None  # Whether the bitmap is a fine one. None if the kit is too old to have one.
+    fine: bool | None = None  # Whether the bitmap is a fine one. None if that is unknown.
     wrapped: bool = False  # The array runs on the devices that can keep pages of a fine bitmap in RAM.
     hot_bytes: int = 0  # The data that the pages in RAM cover, which a crash of the source would resync.
     why: str = ""  # The reason why the last attempt to move pages has failed.
@@ -97,7 +97,7 @@ class MirrorDetails(msgspec.Struct, frozen=True, kw_only=True):
 
     role: str = "none"  # "source" | "target" | "none"
     mode: str = ""  # "sync" | "async"
-    # All replication traffic is encrypted. None if the kit is too old to report this.
+    # All replication traffic is encrypted. None if that is unknown.
     encrypted: bool | None = None
     size_bytes: int | None = None
     resync_limit_bytes_per_s: int | None = None  # 0 means unlimited.
