@@ -10,7 +10,7 @@ from __future__ import annotations
 import signal
 import time
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -122,14 +122,10 @@ class EbsPair:
         before = written.data.written_bytes
         wait_until(lambda: written.data.written_bytes > before, TIMEOUT_S, f"{written.name} writes its disk")
         time.sleep(ramp_s)
-        return self.observe_during(lambda: time.sleep(seconds))
-
-    def observe_during(self, wait: Callable[[], object]) -> Observation:
-        """Measure until `wait` returns."""
         earlier = self._cpu_times()
         disks = self.target.data, self.source.data
         counts, start_s = [disk.written_bytes for disk in disks], time.monotonic()
-        wait()
+        time.sleep(seconds)
         model_s = (time.monotonic() - start_s) / self.scale
         target, source = (
             (disk.written_bytes - then) / model_s for disk, then in zip(disks, counts, strict=True)

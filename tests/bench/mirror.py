@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from tests.bench.ebs_pair import Observation, ebs_pair
 from tests.bench.figures import Figure
-from tests.bench.mirror_resync import LOADS, absence, resync_under_load
+from tests.bench.mirror_resync import LOADS, resync_under_load
 from tests.bench.mirror_table import Cell, Comparison, markdown
 from tests.bench.replicators import BareDisk, Drbd, Mirror
 from tests.lab import image
@@ -72,7 +72,7 @@ WORKLOADS = {
         "scattered over 1 TiB, 32 writers", f"{_RANDOM} {_QD1} --numjobs=32", 1.0, LARGE_GIB, heats=True
     ),
 }
-ROWS = (*WORKLOADS, *LOADS, "absence", "async", "rejoin")
+ROWS = (*WORKLOADS, *LOADS, "async", "rejoin")
 
 
 def figures(rows: Sequence[str], seconds: int) -> Iterator[Figure]:
@@ -103,8 +103,6 @@ def figures(rows: Sequence[str], seconds: int) -> Iterator[Figure]:
 
 
 def _compare_resyncs(rows: Sequence[str], seconds: int) -> Iterator[Comparison]:
-    if "absence" in rows:
-        yield from absence(SCALE)
     for row, load in LOADS.items():
         if row in rows:
             yield from resync_under_load(load, SCALE, seconds)

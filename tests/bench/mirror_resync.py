@@ -5,18 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from tests.bench.ebs_pair import EBS, EbsPair, Observation, ebs_pair
+from tests.bench.ebs_pair import EBS, EbsPair, ebs_pair
 from tests.bench.mirror_table import Cell, Comparison
 from tests.bench.replicators import CoarseMirror, Drbd, Mirror
 from tests.bench.volume import Performance
-from tests.machines.machine import wait_until
 
 DISK_GIB, PAGE_BYTES = 1024, 8192
 SMALL_VOLUME = Performance(latency_s=0.001, iops=3_000, bytes_per_s=125 << 20)  # the baseline of gp3
 _HOT_SET = f"--bs={PAGE_BYTES} --offset=512g --size=256m"
 _AROUND_HOT_SET = range(511 << 30, 514 << 30)  # on the disk, with any data offset
 _RAMP_S = 5
-_MISSED_WRITES, _CATCH_UP_TIMEOUT_S = 20_000, 600
 _LIGHT_SPEED_UP = 4  # Rows that move little data need less slowing down.
 
 
@@ -58,39 +56,6 @@ def resync_under_load(load: Load, scale: int, seconds: int) -> Iterator[Comparis
         writes[kind.name] = Cell(seen.source_bytes_per_s / PAGE_BYTES, seen.cpu)
     yield Comparison(f"resync beside {load.title}", "MB/s", resync, Mirror.name, Drbd.name, None)
     yield Comparison(f"application, {load.title}", "writes/s", writes, Mirror.name, Drbd.name, 0.9)
-
-
-def absence(scale: int) -> Iterator[Comparison]:
-    """Measure the return of a target that has missed scattered writes, while the application continues."""
-    copied, duration, writes = dict[str, Cell](), dict[str, Cell](), dict[str, Cell]()
-    for kind in (Drbd, CoarseMirror):
-        with ebs_pair(DISK_GIB, scale // _LIGHT_SPEED_UP) as pair:
-            copied_bytes, seen = _miss_and_catch_up(kind(pair))
-        copied[kind.name] = Cell(copied_bytes / (1 << 20), seen.cpu)
-        duration[kind.name] = Cell(1_000 * seen.seconds, seen.cpu)
-        writes[kind.name] = Cell(seen.source_bytes_per_s / PAGE_BYTES, seen.cpu)
-    names = Mirror.name, Drbd.name
-    yield Comparison(f"copied after {_MISSED_WRITES:,} scattered writes", "MiB", copied, *names, None, 2)
-    yield Comparison(f"time until in sync beside {DATABASE.title}", "ms", duration, *names, None, 2)
-    yield Comparison("application meanwhile", "writes/s", writes, *names, None)
-
-
-def _miss_and_catch_up(device: Drbd | Mirror) -> tuple[int, Observation]:
-    pair, missed_bytes = device.pair, _MISSED_WRITES * PAGE_BYTES
-
-    def catch_up() -> None:
-        device.return_target()
-        wait_until(device.resynced_bytes, _CATCH_UP_TIMEOUT_S, "the target is in sync", interval_s=1)
-
-    device.lose_target()
-    _warm_up(pair, device.device)  # These writes wait until the source has given up on the target.
-    scattered = f"--rw=randwrite --bs={PAGE_BYTES} --ioengine=libaio --iodepth=32 --io_size={missed_bytes}"
-    pair.write(device.device, scattered)
-    _warm_up(pair, device.device)
-    with pair.modelled(), pair.loaded(device.device, DATABASE.options(pair.scale)):
-        seen = pair.observe_during(catch_up)
-    assert seen.target_bytes_per_s * seen.seconds >= missed_bytes, "the target has not received the writes"
-    return device.resynced_bytes() or 0, seen
 
 
 def _warm_up(pair: EbsPair, device: str) -> None:

@@ -120,7 +120,7 @@ def resync_sizes() -> Iterator[Figure]:
 
 def failovers(times: int) -> Iterator[Figure]:
     """Measure the failover of real agents with XFS on a 100 GiB mirror, for each kind of bitmap."""
-    for kind, parameters in (("fine", {}), ("coarse", {"bitmap_chunk_kib": 64 << 10, "fast_resync": True})):
+    for kind, parameters in (("fine", {}), ("coarse", {"bitmap_chunk_kib": 64 << 10})):
         resource = f"{RESOURCE}.{TAG}"
         settings = {**WITHOUT_DATABASE, resource: {**WITHOUT_DATABASE[resource], **parameters}}
         timelines = []

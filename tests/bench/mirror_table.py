@@ -32,7 +32,6 @@ class Comparison:
     subject: str
     baseline: str
     min_ratio: float | None
-    max_ratio: float | None = None  # The budget of a cost, for which less is better.
 
     @property
     def ratio(self) -> float:
@@ -44,9 +43,7 @@ class Comparison:
         for name, cell in self.cells.items():
             yield Figure(f"{name}: {self.title}", self.unit, (cell.rate,), details=str(cell.cpu))
         title = f"{self.subject}, of {self.baseline}: {self.title}"
-        yield Figure(
-            title, "of it", (self.ratio,), self.max_ratio or self.min_ratio, at_least=self.max_ratio is None
-        )
+        yield Figure(title, "of it", (self.ratio,), self.min_ratio, at_least=True)
 
 
 def markdown(rows: Sequence[Comparison]) -> str:

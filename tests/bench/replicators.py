@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -13,7 +12,7 @@ from tests.bench.ebs_pair import DISK, SOURCE, TARGET, TIMEOUT_S, EbsPair
 from tests.lab.guest import poll_until
 from tests.lab.lab import ADDRESSES, NODES
 from tests.lab.leg_images import read_image
-from tests.lab.mirror_lab import MirrorLab, live_pids
+from tests.lab.mirror_lab import MirrorLab
 
 _DEAD_AFTER_MS = 2_000  # The value of the default preset.
 _MIN_SPEED_KIB = 1_000  # md's default minimum resync speed.
@@ -86,23 +85,6 @@ class Drbd:
         with self.pair.modelled():
             yield
 
-    def lose_target(self) -> None:
-        """Disconnect the target."""
-        self.pair.target.run("drbdadm", "disconnect", "--force", "bench", timeout_s=TIMEOUT_S)
-
-    def return_target(self) -> None:
-        """Let the target connect again."""
-        self.pair.target.run("drbdadm", "connect", "bench", timeout_s=TIMEOUT_S)
-
-    def resynced_bytes(self) -> int | None:
-        """Return the size of the last resync, or None if the target is not in sync."""
-        if _DRBD_IN_SYNC not in self.pair.source.read("/proc/drbd"):
-            return None
-        return (
-            int(re.findall(r"will sync (\d+) KB", self.pair.source.shell("dmesg | grep SyncSource"))[-1])
-            << 10
-        )
-
 
 class Mirror:
     """The mirror kit with TLS and otherwise default parameters, without an agent."""
@@ -166,22 +148,6 @@ class Mirror:
             self._in_sysfs("echo idle >sync_action")
             yield
 
-    def lose_target(self) -> None:
-        """Kill the target's kit and disk server, and start a new kit that does not serve the disk yet."""
-        poll_until(lambda: live_pids(self.pair.source, "kage-recorder"), TIMEOUT_S, "a recorder is ready")
-        self.kit.kill_driver_and_server(TARGET)
-        self.kit.start_driver(TARGET)
-
-    def return_target(self) -> None:
-        """Let the target serve its disk again."""
-        self.kit.call(TARGET, "stand_by")
-
-    def resynced_bytes(self) -> int | None:
-        """Return the size of the last resync, or None if the target is not in sync."""
-        if self.kit.requested_sets(SOURCE)[-1] != list(NODES):
-            return None
-        return int(self.kit.leg(SOURCE)["last_resync"]["bytes"])
-
     def pause(self) -> None:
         """Detach the target."""
         self.kit.control(SOURCE, "pause", node=TARGET)
@@ -206,7 +172,7 @@ class Mirror:
 
 
 class CoarseMirror(Mirror):
-    """A mirror of 1 TiB with a coarse bitmap, whose missed blocks a recorder notes."""
+    """A mirror of 1 TiB with a coarse bitmap."""
 
     def __init__(self, pair: EbsPair) -> None:
-        super().__init__(pair, bitmap_chunk_kib=256 << 10, fast_resync=True)
+        super().__init__(pair, bitmap_chunk_kib=256 << 10)

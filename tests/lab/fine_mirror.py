@@ -24,7 +24,7 @@ DISK_MB, BLOCKS = 320, (300 << 20) // BLOCK_BYTES
 
 
 class TrappedMirrorLab(MirrorLab):
-    """A `MirrorLab` whose drivers load `fine_traps`, unless they run an earlier release."""
+    """A `MirrorLab` whose drivers load `fine_traps`."""
 
     def start_driver(self, node):
         """Install the traps, and start the driver."""
@@ -33,7 +33,7 @@ class TrappedMirrorLab(MirrorLab):
             f"echo 'import {fine_traps.__name__} as t; t.install_in_{role}()' >>{module.__file__}"
             for module, role in ((kit, "agent"), (helper, "helper"))
         )
-        self.lab.guests[node].shell(f"if [ -e {helper.__file__} ]; then {'; '.join(lines)}; fi")
+        self.lab.guests[node].shell("; ".join(lines))
         super().start_driver(node)
 
 
@@ -49,9 +49,6 @@ class FineMirror(RecordedMirror):
             self.mirror.set_up_without_resync()
         else:
             self._set_up_with_resync()
-
-    def _install_traps(self):
-        pass
 
     def write(self, blocks):
         """Restart the writers. To save CPU time, those that accompany a boot or a resync work in bursts."""
@@ -100,31 +97,13 @@ class FineMirror(RecordedMirror):
         bitmap = read_image(self.lab.disk(node)).bitmap
         return 0 if bitmap is None else len(bitmap.dirty)
 
-    def arm(self, trap):
-        """Set a trap on the source."""
-        self.guest.write(str(fine_traps.ARMED), trap)
-
-    def wait_trapped(self):
-        """Wait until a process has stopped at the trap."""
-        poll_until(lambda: fine_traps.SPRUNG.name in self.guest.run("ls", "/run"), TIMEOUT_S, "trapped")
-
-    def open_trap(self):
-        """Let a trapped process continue."""
-        self.guest.run("rm", "-f", str(fine_traps.SPRUNG))
-
     def suspended(self):
         """Return the number of suspended device-mapper devices on the source."""
         return self.guest.shell("cat /sys/block/dm-*/dm/suspended").count("1")
 
-    def adopt(self, *, release=""):
+    def adopt(self):
         """Replace the source's driver while all replicas are in sync."""
-        if self.mirror.drivers[self.source].running:
-            self.mirror.kill_driver(self.source)
-        if release:
-            self.install_release(self.source, release)
-        self.mirror.start_driver(self.source)
-        self.mirror.call(self.source, "voters", in_sync=self.lab.nodes)
-        self.mirror.call(self.source, "attend")
+        self.restart_agent(self.lab.nodes)
 
     def fail_over(self):
         """Cut the source's power, let the target take over and write, and boot the former source."""

@@ -29,15 +29,20 @@ def install_in_helper():
 
 
 def install_in_agent():
-    """Give new bitmaps several pages, obey `CHOICE`, and put a trap before each step of a conversion."""
+    """Give new bitmaps several pages, obey `CHOICE`, and put a trap before each step of a conversion.
+
+    A further trap precedes `Link.replace`, at which the old connection has ended and the new one is unused.
+    """
     from recovery_kits.mirror.fine import tender
     from recovery_kits.mirror.fine.array import FineArray
     from recovery_kits.mirror.fine.policy import HotPagePolicy
     from recovery_kits.mirror.md import geometry
+    from recovery_kits.mirror.replication.link import Link
 
     geometry._MIN_FINE_CHUNK_BYTES, tender._RETRY_DELAY_S = 4096, 0.1
     for name in ("_create_bitmap", "_create_fine_bitmap", "_write_when_idle", "_written_bitmap"):
         _trap(FineArray, name)
+    _trap(Link, "replace")
     update, written = HotPagePolicy.update, set()
 
     def choose(policy, writes):

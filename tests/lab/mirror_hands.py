@@ -132,8 +132,6 @@ class MirrorDriver:
             secrets=lambda purpose: (hashlib.sha256(purpose.encode()).digest(),),
             log=lambda line: print(f"{time.monotonic():.2f} {line}", flush=True),
         )
-        if not hasattr(MirrorParameters, "fast_resync"):  # The guest runs the code of an earlier release.
-            parameters.pop("fast_resync", None)
         self.kit = MirrorKit(_parse_parameters(parameters), tools)
         self._task: asyncio.Task[None] | None = None
         self._task_error = ""

@@ -8,9 +8,7 @@ from contextlib import contextmanager
 from itertools import combinations
 from typing import Any
 
-from recovery_kits.mirror.recording import program
-from recovery_kits.mirror.replication import link
-from tests.lab import block_writers, recording_traps
+from tests.lab import block_writers, fine_traps
 from tests.lab.block_writers import BLOCK_BYTES, read_ids
 from tests.lab.disk import some
 from tests.lab.guest import Guest, GuestProcess, poll_until
@@ -42,10 +40,7 @@ class RecordedMirror:
     """A mirror in service on its first node, with the acknowledged writes recorded on the host."""
 
     def __init__(self, lab: VmLab, dead_after_ms: int = DEAD_AFTER_MS, **parameters: Any) -> None:
-        self.lab, self.mirror = (
-            lab,
-            MirrorLab(lab, bitmap_chunk_kib=CHUNK_KIB, fast_resync=True, **parameters),
-        )
+        self.lab, self.mirror = lab, MirrorLab(lab, bitmap_chunk_kib=CHUNK_KIB, **parameters)
         self.mirror.dead_after_ms = dead_after_ms
         self.source, self.target = lab.nodes[:2]
         self.history = WriteHistory()
@@ -53,7 +48,6 @@ class RecordedMirror:
         self._cuts = 0
         # To save CPU time, the writers work in bursts, and the target leaves by a partition and not a reboot.
         self.is_light = False
-        self._install_traps()
         if len(lab.nodes) == len(NODES):
             self.mirror.set_up_without_resync()
         else:
@@ -126,46 +120,23 @@ class RecordedMirror:
         else:
             self.mirror.start(self.target)
 
-    def wait_for_spare(self) -> None:
-        """Wait until the source has loaded its spare recorder, which takes long on a busy host."""
-        poll_until(lambda: bool(live_pids(self.guest, program.RECORDER)), TIMEOUT_S, "a recorder is loaded")
-
     def settle(self) -> None:
         """Wait until md has cleared every bit, so that old bits cannot hide a lost one."""
         # A short delay also makes md clear an unprotected bit before the test's next fault.
         self.guest.shell("echo 1 | tee /sys/block/md*/md/bitmap/time_base")
         wait_settled([self.lab.disk(self.source)], 0)
 
-    def lose_target(self) -> None:
-        """Take the target away under load, and let the recorder note writes all over the mirror."""
-        self.wait_for_spare()
-        self.write(BLOCKS)
-        self.take_target_away()
-        self.wait_recording()
-        self.wait_for_writes()
-        self.write(FEW_BLOCKS)
-
-    def wait_recording(self) -> None:
-        """Wait until the source reports the target as unreachable, and assert that it is recording."""
-        assert "lag_bytes" in self.mirror.wait_leg(self.source, "unreachable", node=self.target)
-
-    def restart_agent(self, *, release: str = "") -> None:
-        """Kill the source's driver if it runs, and start another, optionally with the code of a release."""
+    def restart_agent(self, in_sync: Sequence[str]) -> None:
+        """Kill the source's driver if it runs, and start another whose voters hold the set `in_sync`."""
         if self.mirror.drivers[self.source].running:
             self.mirror.kill_driver(self.source)
-        if release:
-            self.install_release(self.source, release)
         self.mirror.start_driver(self.source)
-        self.mirror.call(self.source, "voters", in_sync=self.without_target)
+        self.mirror.call(self.source, "voters", in_sync=in_sync)
         self.mirror.call(self.source, "attend")
 
-    def boot_source(self, *, release: str = "") -> None:
+    def boot_source(self) -> None:
         """Boot the source, and bring the mirror in service there without the target."""
         self.lab.start(self.source)
-        if release:
-            self.install_release(self.source, release)
-        else:
-            self._install_traps()
         self.mirror.start_driver(self.source)
         self.mirror.promote(self.source, in_sync=self.without_target)
 
@@ -182,16 +153,16 @@ class RecordedMirror:
             )
 
     def arm(self, trap: str) -> None:
-        """Set a trap on the source; see `recording_traps`."""
-        self.guest.write(str(recording_traps.ARMED), trap)
+        """Set a trap on the source; see `fine_traps` and `recording_traps`."""
+        self.guest.write(str(fine_traps.ARMED), trap)
 
     def wait_trapped(self) -> None:
-        """Wait until the recording has stopped at the trap."""
-        poll_until(lambda: recording_traps.SPRUNG.name in self.guest.run("ls", "/run"), TIMEOUT_S, "trapped")
+        """Wait until a process has stopped at the trap."""
+        poll_until(lambda: fine_traps.SPRUNG.name in self.guest.run("ls", "/run"), TIMEOUT_S, "trapped")
 
     def open_trap(self) -> None:
         """Let a trapped process continue."""
-        self.guest.run("rm", "-f", str(recording_traps.SPRUNG))
+        self.guest.run("rm", "-f", str(fine_traps.SPRUNG))
 
     def signal_helpers(self, signal: str, *names: str) -> None:
         """Send a signal to the source's helper processes with these names, of which one must be running."""
@@ -224,10 +195,6 @@ class RecordedMirror:
         """Return the id of the write in each block of a node's disk."""
         image = self.lab.disk(node)
         return list(read_ids(image, BLOCKS, read_image(image).superblock.data_offset_bytes))
-
-    def _install_traps(self) -> None:
-        for module, call in ((program, "install()"), (link, "install_in_link(Link)")):
-            self.guest.shell(f"echo 'import {recording_traps.__name__} as t; t.{call}' >>{module.__file__}")
 
     def _set_up_with_resync(self) -> None:
         mirror = self.mirror

@@ -1,7 +1,7 @@
-"""Stops a recording at a chosen call, so that a test can inject a fault in a state that lasts milliseconds.
+"""Stops a recording of release 0.7.0 at a chosen call, in a state that would last only milliseconds.
 
-A guest's copy of the kit calls `install`. The test writes "METHOD TEXT" to `ARMED`. The next call of that
-method whose arguments contain the text renames the file to `SPRUNG`, and waits for its deletion.
+A guest's copy of that release calls `install`. The test writes "METHOD TEXT" to `ARMED`. The next call of
+that method whose arguments contain the text renames the file to `SPRUNG`, and waits for its deletion.
 """
 
 from __future__ import annotations
@@ -9,31 +9,15 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
-from recovery_kits.mirror.recording.controls import MdControls
-
-ARMED, SPRUNG = Path("/run/trap.armed"), Path("/run/trap.sprung")
+from tests.lab.fine_traps import ARMED, SPRUNG
 
 
-def install() -> None:
-    """Put a trap before the methods that mark the steps of a recording."""
+def install(controls: type) -> None:
+    """Put a trap before the methods of the release's `MdControls` that mark the steps of a recording."""
     for name in ("write", "is_in_sync"):
-        setattr(MdControls, name, _with_trap(name, getattr(MdControls, name)))
-
-
-def install_in_link(link: Any) -> None:
-    """Put a trap before `Link.replace`, at which the old connection has ended and the new one is unused."""
-    import asyncio  # At the top, it would slow down the start of every helper process.
-
-    replace = link.replace
-
-    async def call(*arguments: object) -> None:
-        await asyncio.to_thread(_wait_if_armed, "replace", "")
-        await replace(*arguments)
-
-    link.replace = call
+        setattr(controls, name, _with_trap(name, getattr(controls, name)))
 
 
 def _wait_if_armed(name: str, arguments: str) -> None:
@@ -46,7 +30,7 @@ def _wait_if_armed(name: str, arguments: str) -> None:
 
 
 def _with_trap(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
-    def call(md: MdControls, *arguments: object) -> Any:
+    def call(md: Any, *arguments: object) -> Any:
         if arguments != ("raid_disks", md.read("raid_disks")):
             _wait_if_armed(name, str(arguments))
         return method(md, *arguments)

@@ -16,10 +16,10 @@ from tests.lab.leg_images import read_image
 from tests.lab.mirror_lab import wait_settled
 from tests.lab.recorded_mirror import FEW_BLOCKS
 from tests.lab.writes import TIMEOUT_S
+from tests.released.checkout import PREVIOUS_RELEASE
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1_500), pytest.mark.usefixtures("built")]
 
-RELEASE = "05dac57c"  # 0.4.0 knows nothing of wrappers.
 STEPS = ("_write_ones", "load", "write_back", "resume")
 HALF_BYTES = BLOCKS * BLOCK_BYTES // 2
 CLEAR_DELAY_S = 5  # md clears a mark after three passes, which a `time_base` of 1 makes a second apart.
@@ -260,10 +260,10 @@ def test_three_nodes_lose_no_write():
 
 
 @pytest.mark.long
-def test_earlier_release_takes_over_and_replaces_agent_without_losing_writes():
+def test_previous_release_takes_over_and_replaces_agent_without_losing_writes():
     with fine_mirror() as rig:
         rig.mirror.kill_driver(rig.target)
-        rig.install_release(rig.target, RELEASE)
+        rig.install_release(rig.target, PREVIOUS_RELEASE)
         rig.mirror.start_driver(rig.target)
         rig.mirror.call(rig.target, "stand_by")
         rig.heat()
@@ -271,8 +271,9 @@ def test_earlier_release_takes_over_and_replaces_agent_without_losing_writes():
         assert rig.check_rejoin()["kind"] == "union"
         rig.switch_over()
         rig.heat()
-        rig.adopt(release=RELEASE)
-        assert "has failed" in rig.mirror.call(rig.source, "quick_check")["why"]
+        rig.install_release(rig.source, PREVIOUS_RELEASE)
+        rig.adopt()
+        rig.wait_for_writes()
         rig.switch_over()
         rig.check_rejoin()
 

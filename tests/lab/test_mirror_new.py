@@ -18,7 +18,7 @@ from tests.lab.mirror_lab import MirrorLab
 from tests.lab.pair import NODES, SOURCE, TARGET, assert_legs_equal
 from tests.lab.writes import MOUNT, TIMEOUT_S
 from tests.machines.machine import PROJECT
-from tests.released.checkout import checkout
+from tests.released.checkout import PREVIOUS_RELEASE, checkout
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(1_200)]
 
@@ -211,7 +211,7 @@ def test_equalizer_leaves_room_on_slow_path_and_speeds_up_afterwards(create):
 
 
 def test_previous_release_serves_and_runs_mirror_that_is_not_equalized(create):
-    with create(NODES, 96, release="05dac57c", resync_limit=2 * MIB) as mirror:
+    with create(NODES, 96, release=PREVIOUS_RELEASE, resync_limit=2 * MIB) as mirror:
         assert mirror.wait_leg(SOURCE, "in-sync")["last_resync"]["kind"] == "union"
         switch_over(mirror, SOURCE, TARGET)
         mirror.lab.guests[TARGET].shell(f"echo kept >{MOUNT}/file; sync")
@@ -249,7 +249,7 @@ def test_terabyte_under_scattered_writes_copies_little_at_creation_and_switchove
         load.send(signal.SIGKILL)
         load.wait(TIMEOUT_S)
 
-    with create(NODES, 1 << 20, mkfs, tls=True, fast_resync=True) as mirror:
+    with create(NODES, 1 << 20, mkfs, tls=True) as mirror:
         load, deadline = start_load(SOURCE), time.monotonic() + 600
         while (leg := mirror.leg(SOURCE))["state"] != "in-sync":
             assert time.monotonic() < deadline, leg

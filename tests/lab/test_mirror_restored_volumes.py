@@ -11,6 +11,7 @@ import pytest
 
 from tests.lab.lab import DEFAULT_GUEST, NODES, VmLab
 from tests.lab.restored_volumes import DISK_MB, STATE, RestorableMirror
+from tests.released.checkout import PREVIOUS_RELEASE
 from tests.support.logs import LOGS, tails
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
@@ -84,8 +85,8 @@ def test_replaced_volumes_lose_no_acknowledged_write(rig, mode, role, root, data
     run_row(rig, mode, role, root, data)
 
 
-def test_restored_target_of_earlier_release_gets_full_resync(rig):
-    with rig.running_release(TARGET, RELEASE):
+def test_restored_target_of_previous_release_gets_full_resync(rig):
+    with rig.running_release(TARGET, PREVIOUS_RELEASE):
         run_row(rig, "sync", "target", "old", "old")
 
 

@@ -22,10 +22,7 @@ SLOW_CHECKS: Settings = {
 
 
 def apply_comm_path(cluster: MirroredCluster, name: str) -> None:
-    text = overlay(
-        cluster.api(SOURCE).config().text,
-        {f"{RESOURCE}.{TAG}.comm_path": name, f"{RESOURCE}.{TAG}.fast_resync": True},
-    )
+    text = overlay(cluster.api(SOURCE).config().text, {f"{RESOURCE}.{TAG}.comm_path": name})
     cluster.machines[SOURCE].write("/run/new.toml", text, 0o644)
     cluster.kage_text(SOURCE, "config", "apply", "/run/new.toml", timeout_s=WAIT_TIMEOUT_S)
 

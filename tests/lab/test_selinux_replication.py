@@ -11,14 +11,13 @@ from collections.abc import Iterator
 
 import pytest
 
-from recovery_kits.mirror.recording.program import RECORDER
 from recovery_kits.mirror.replication.denials import DENIAL_REASON
 from recovery_kits.mirror.server.identity import CONNECTION_NAME
 from tests.lab import kernels
 from tests.lab.cluster import GuestClient
 from tests.lab.enforcing import EnforcingGuest, EnforcingInstances, open_lab
 from tests.lab.instances import DISK
-from tests.lab.mirror_lab import kill_server, live_pids
+from tests.lab.mirror_lab import live_pids
 from tests.lab.postgresql_example import POLL_INTERVAL_S, WAIT_TIMEOUT_S
 from tests.lab.selinux_image import AGENT_TYPE
 from tests.machines.machine import wait_until
@@ -36,8 +35,7 @@ nodes = ["{SOURCE}", "{TARGET}"]
 kit = "mirror"
 disk = "{DISK}"
 tls = false
-fast_resync = true
-bitmap_chunk_kib = 16384 # Only a coarse bitmap needs a recorder.
+bitmap_chunk_kib = 16384
 """
 CREATE_MIRROR = """
 cat /etc/kagemusha/cluster.toml /root/hierarchy.toml >/root/cluster.toml
@@ -156,17 +154,6 @@ def test_relay_replaces_direct_connection_if_policy_confines_the_kernel(cluster:
 
 def test_encrypted_connection_carries_confined_writes(cluster: Cluster) -> None:
     cluster.run(SOURCE, RESTART_WITH_TLS)
-    cluster.wait_leg("in-sync")
-    cluster.write_undisturbed()
-
-
-def test_recorder_receives_confined_writes(cluster: Cluster) -> None:
-    cluster.wait(lambda: live_pids(cluster.guests[SOURCE], RECORDER), "a spare recorder is loaded")
-    cluster.run(TARGET, "systemctl stop kagemusha")
-    kill_server(cluster.guests[TARGET])
-    cluster.wait(lambda: cluster.count_logged("recording the missed blocks"), "the recorder has the leg")
-    cluster.write_undisturbed()
-    cluster.run(TARGET, "systemctl start kagemusha")
     cluster.wait_leg("in-sync")
     cluster.write_undisturbed()
 

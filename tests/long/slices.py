@@ -37,10 +37,6 @@ def _lab(*modules: str) -> tuple[str, ...]:
     return tuple(f"lab/test_{module}.py" for module in modules)
 
 
-def _recording_states(*states: str) -> tuple[str, ...]:
-    return tuple(f"lab/test_mirror_recording.py::test_faults_in_each_state*[{state}-" for state in states)
-
-
 def _slice_per_batch(name: str, module: str) -> dict[str, tuple[str, ...]]:
     return {
         f"{name}-{number}": (f"lab/test_{module}.py::*[{batch_name(batch)}]",)
@@ -78,6 +74,7 @@ SLICES: dict[str, tuple[str, ...]] = {
     "selinux": _lab("selinux_*"),
     "twin": _lab("twin"),
     "upgrade": _lab("upgrade"),
+    "cold-upgrade": _lab("cold_upgrade"),
     "node-replacement": _lab("node_replacement", "watchdog"),
     "nfs": _lab("nfs", "fileserver"),
     "gray-failures": _lab("gray_failures"),
@@ -90,10 +87,7 @@ SLICES: dict[str, tuple[str, ...]] = {
     "mirror": _lab("mirror"),
     "mirror-transport": _lab("encrypted", "mirror_async", "replication_path", "concurrent_writers"),
     "mirror-disks": _lab("mirror_disks", "mirror_convert"),
-    "recording-start": _recording_states("starting"),
-    "recording-switch": _recording_states("recording", "switching"),
-    "recording-end": _recording_states("copying", "finishing", "complete"),
-    "recording-other": _lab("mirror_recording"),
+    "leftover-recording": _lab("mirror_leftover_recording"),
     "mirror-handover": _lab("mirror_handover"),
     "mirror-other": _lab("mirror_*"),
     "backups": _lab("restore", "backup_schedule"),

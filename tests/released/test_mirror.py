@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 import socket
 import struct
 import subprocess
@@ -12,7 +11,6 @@ import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from types import ModuleType
 from uuid import UUID
 
 import pytest
@@ -151,8 +149,6 @@ found = asyncio.run(inspect_disk(sys.argv[1], uuid.UUID(sys.argv[2]), read, None
 getattr(disk_writes, sys.argv[3])(sys.argv[1], found.layout)
 print(found.is_converted)
 """
-
-
 
 
 def run(program: str, *arguments: str, commit: str | None) -> str:

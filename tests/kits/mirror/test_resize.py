@@ -110,7 +110,6 @@ class World:
         self.actions.append(("resync", offset_bytes))
         self._start_resync()
 
-
     async def thaw(self) -> None:
         self.states = [RUNNING]
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from recovery_kits.mirror.nbd import protocol
-from recovery_kits.mirror.nbd.protocol import DISCONNECT, FLUSH, FUA, REPLY, REQUEST, WRITE
+from recovery_kits.mirror.nbd.protocol import DISCONNECT, FLUSH, REPLY, REQUEST, WRITE
 from recovery_kits.mirror.relay import write_behind
 from recovery_kits.mirror.relay.backlog import LagLimit, WriteRecord
 from tests.support.virtual_time import VirtualTime

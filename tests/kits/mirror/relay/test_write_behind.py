@@ -16,7 +16,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from recovery_kits.mirror.nbd import protocol
 from recovery_kits.mirror.nbd.negotiation import Session
 from recovery_kits.mirror.relay.backlog import (
     Backlog,
@@ -27,7 +26,7 @@ from recovery_kits.mirror.relay.backlog import (
     read_marked_regions,
 )
 from recovery_kits.mirror.relay.launcher import RelayLauncher
-from tests.kits.mirror.nbd_servers import ACK, GREETING, INFO, NbdSandbox, export_info, handshake_end
+from tests.kits.mirror.nbd_servers import GREETING, NbdSandbox, export_info, handshake_end
 from tests.kits.mirror.relay.helpers import NODE_CREDENTIALS, relay_pids
 from tests.support.waiting import on_loop, until, wait_until
 
