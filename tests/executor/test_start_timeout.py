@@ -271,7 +271,13 @@ async def test_start_fails_early_only_if_application_ran_and_exited(has_run, lim
 
 @pytest.mark.parametrize(
     ("reply", "start_timeout_ms", "is_limited"),
-    [(CLOSED, None, False), (CLOSED, 1_000, True), (response(500), None, True), (response(503), None, True)],
+    [
+        (CLOSED, None, False),
+        (CLOSED, 1_000, True),
+        (response(500), None, True),
+        (response(503), None, False),
+        (response(503), 1_000, True),
+    ],
 )
 @on_loop
 async def test_error_responses_and_start_timeout_exclude_overtime(

@@ -206,7 +206,7 @@ class Host:
             self.cluster.log(f"{self.name}: the agent's process ends")
             self.process = None
             if process.agent is not None:
-                process.agent._driver.detach()
+                process.agent._driver._node = None  # A killed agent processes no more events.
             process.limit_exit(None)
             process.kill()
             self._start_process(RESTART_DELAY_S)
