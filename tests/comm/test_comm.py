@@ -82,16 +82,6 @@ async def test_heartbeats_are_accepted_on_every_path_in_both_directions() -> Non
 
 
 @on_loop
-async def test_older_peer_with_same_file_receives_text_digest() -> None:
-    new, released = pair()
-    new.comm.text_digest = released.comm.config_digest = "of bytes"
-    async with running(new, released):
-        await until(lambda: B in new.comm.peer_info() and A in released.comm.peer_info())
-        await until(lambda: released.comm.peer_info()[A].config_digest == "of bytes")
-        assert new.comm.peer_info()[B].config_digest == "digest", "the same configuration has one digest"
-
-
-@on_loop
 async def test_report_embedded_in_many_heartbeats_is_delivered_once() -> None:
     a, b = pair()
     async with running(a, b):

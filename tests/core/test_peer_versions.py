@@ -88,7 +88,7 @@ def test_hierarchy_fails_over_to_unsupported_peer(fault: str) -> None:
     if fault == "power":
         world.power_off(A)
     else:
-        world.break_resource(A, CYDE, for_good=True)
+        world.kits.applications.fail(A, CYDE, responds=False)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=120_000)
 
 
@@ -114,5 +114,5 @@ def test_change_of_voters_is_refused_beside_unsupported_peer() -> None:
     world.power_off(C)
     world.run(30_000)
     context = world.node(A).context
-    after = replace(context.state.cluster, replaced=(C,))
+    after = replace(context.state.cluster, replaced=(C,), voters_mark="next")
     assert "too old" in context.authority.membership_change_rejection(after, FOREVER)

@@ -19,7 +19,6 @@ from agent.daemon import build_reloader
 from agent.i18n import in_english
 from agent.reconfig.apply import CONFIGURATION, VALIDATE_TIMEOUT_S
 from agent.reconfig.drift import DRIFT_AFTER_S
-from agent.reconfig.participant import ConfigRequest, ConfigResponse
 from agent.reconfig.startup import select_startup_config
 from agent.runtime.result import Status
 from tests.support.in_process_agent import ME, NAME, PEER, make_agent, notices_of_kind, running
@@ -401,27 +400,6 @@ async def test_order_of_rules_is_a_change_and_counts_as_drift(tmp_path: Path, te
         for at_s in (0.0, 1.0, DRIFT_AFTER_S + 1):
             await a.coordinator._compare_with_peers(at_s)
         assert len(notices_of_kind(a.agent, "config-apart")) == 1
-
-
-@pytest.mark.usefixtures("compared_by_hand")
-@on_loop
-async def test_coordinator_checks_base_and_result_for_agent_of_earlier_release(
-    tmp_path: Path, text: str
-) -> None:
-    async with running_pair(tmp_path, text) as (a, b):
-        reported = {"number": 2, "digest": "another", "applied": True}
-
-        async def respond_like_earlier_release(request: ConfigRequest) -> ConfigResponse:
-            if request.do == "apply":
-                reported["number"] = request.number
-            return ConfigResponse(**reported)
-
-        b.agent.rpc.register(CONFIGURATION, respond_like_earlier_release)
-        stale = await a.coordinator.apply(text + WEB, dry_run=False)
-        assert f"b: {english('apply-behind', number=2)}" in stale.text
-        reported["digest"] = a.digest
-        applied = await a.coordinator.apply(text + WEB, dry_run=False)
-        assert (applied.status, reported["number"]) == (Status.DONE, 3)
 
 
 @on_loop

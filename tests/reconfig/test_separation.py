@@ -13,7 +13,6 @@ from agent.config.load import parse
 from agent.config.records import render_comment
 from agent.reconfig.detached_data import find_deleted_services, find_detached
 from agent.reconfig.history import HISTORY_FILE, Version
-from agent.reconfig.participant import ConfigRequest
 from agent.reconfig.separation import find_separations
 from recovery_kits.contract import Check, Kit
 from recovery_kits.filesystem.kit import FilesystemKit
@@ -338,18 +337,5 @@ def test_node_that_was_down_accepts_the_committed_version(run, monkeypatch, way)
             assert (await apply(cluster["a"], SMALL)).code == 0
         assert active(cluster) == {SMALL}
         assert cluster["c"].services.reloader.rejection is None
-
-    run(scenario)
-
-
-@pytest.mark.slow
-def test_older_coordinator_cannot_drop_a_directory_but_can_protect_again(run):
-    async def scenario(cluster):
-        host = cluster["b"]
-        handle = host.services.config_coordinator._participant.handle
-        assert REFUSAL in (await host.call(handle(ConfigRequest("preview", "a", text=SMALL)))).words
-        assert (await apply(host, RETURNED)).code == 0
-        assert "moved the data to a" in (await apply(host, GROWN)).stderr
-        assert (await host.call(handle(ConfigRequest("preview", "a", text=GROWN)))).accepted
 
     run(scenario)

@@ -42,7 +42,7 @@ ADDED_FIELDS = {
     "takeover-needs": {"directories"},
 }
 # The topics that the previous release sends only to peers of even earlier releases.
-RETIRED_TOPICS = {"relied-on"}
+RETIRED_TOPICS = {"relied-on", "stop-with"}
 ZLIB_HEADER = b"x"  # No JSON document begins with it.
 
 

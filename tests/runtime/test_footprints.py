@@ -8,7 +8,6 @@ import pytest
 
 from agent.core.effects import CheckGate, StartAction
 from agent.core.enums import Action, Health
-from agent.core.protocol_version import FOOTPRINT_VERSION
 from agent.process.footprint import Footprint
 from agent.runtime import footprints
 from agent.runtime.footprints import Footprints, OwnerReport
@@ -19,12 +18,11 @@ ABSENT = Footprint(programs=("absent",))
 RUNS = None
 
 
-async def infer(tmp_path, report, version=FOOTPRINT_VERSION):
+async def infer(tmp_path, report):
     """Return the result of each gate, in the order of their definition."""
     context = Mock(state_dir=tmp_path)
     context.cluster.owner_of.return_value = "a"
     context.cluster.alive_peers.return_value = ["a"]
-    context.cluster.protocol_version.return_value = version
     context.cluster.resources_in_service.return_value = {}
     context.rpc.call = AsyncMock(return_value=report)
     machine = Mock()
@@ -58,12 +56,6 @@ async def test_every_gate_runs_check_if_port_is_open(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as server:
         report = OwnerReport({"app": Footprint(ports=(server.getsockname()[1],))}, ("app",))
         assert await infer(tmp_path, report) == [RUNS] * 3
-
-
-@on_loop
-async def test_older_owner_leaves_resource_unwatched_after_boot(tmp_path):
-    report = OwnerReport({"app": ABSENT}, ("app",))
-    assert await infer(tmp_path, report, FOOTPRINT_VERSION - 1) == [Health.UNKNOWN, RUNS, RUNS]
 
 
 @pytest.mark.parametrize("is_sweep", [False, True])

@@ -11,7 +11,6 @@ import pytest
 
 from agent.config.toml.host_port import HostPort
 from agent.core.policy import handover
-from agent.core.protocol_version import CURRENT_VERSION
 from agent.runtime.client_paths import monitor, returns
 from agent.runtime.client_paths.targets import Target
 from agent.runtime.comparison import differences, needs
@@ -398,7 +397,7 @@ def test_emptying_command_fails_without_return_and_handover_expires(probes, watc
     simulate(scenario, seed=1)
 
 
-@pytest.mark.parametrize("case", ["no paths", "older target", "shutdown"])
+@pytest.mark.parametrize("case", ["no paths", "shutdown"])
 def test_handover_ends_with_start_if_no_return_is_possible(probes, monkeypatch, case):
     async def scenario(cluster):
         await start(cluster)
@@ -409,6 +408,4 @@ def test_handover_ends_with_start_if_no_return_is_possible(probes, monkeypatch, 
 
     if case == "no paths":
         monkeypatch.setattr(monitor, "find_targets", lambda *_, **__: [])
-    if case == "older target":
-        monkeypatch.setattr(handover, "TRIAL_VERSION", CURRENT_VERSION + 1)
     simulate(scenario, seed=1)

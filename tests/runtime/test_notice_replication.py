@@ -190,16 +190,6 @@ async def test_refresh_times_out_and_reports_unresponsive_peer(tmp_path: Path) -
         assert (sources[B].error, c.notices_from(B)) == ("", ["all is well"])
 
 
-@on_loop
-async def test_peer_of_first_release_is_not_queried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(comm, "CURRENT_VERSION", 1)
-    port = free_port()
-    a, b = ReplicatingNode(tmp_path, A, port), ReplicatingNode(tmp_path, B, port)
-    async with a.running(), b.running():
-        await until(lambda: "older version" in b.rpc.unavailable_reason(A))
-        assert "older version" in (await b.sources())[A].error
-
-
 @pytest.mark.usefixtures("patient")
 @on_loop
 async def test_refresh_measures_clock_offset_of_peer(tmp_path: Path) -> None:

@@ -23,7 +23,6 @@ from agent.core.messages import (
     TakeOutOfService,
     TrustReplica,
 )
-from agent.core.protocol_version import OPERATION_VERSION
 from agent.runtime.operations.gate import OperationGate
 from agent.runtime.operations.records import OperationRecords
 from agent.system.guest_view import filter_report
@@ -128,7 +127,6 @@ class Node:
         self.home = home
         self.register = Register(hierarchy="app", owner="a")
         self.peers = dict.fromkeys("ac", PeerStanding.ALIVE)
-        self.versions = dict.fromkeys("ac", OPERATION_VERSION)
         self.silent = set()
         self.remote = []  # The records that the peers send.
         cluster = SimpleNamespace(
@@ -136,7 +134,7 @@ class Node:
             owner_of=lambda _name: self.register.owner,
             peer_status=self.peers.get,
             alive_peers=lambda: [peer for peer, status in self.peers.items() if status is PeerStanding.ALIVE],
-            protocol_version=self.versions.get,
+            describe_unsupported_peer=lambda: "",
             incarnation_of=lambda _peer: 1,
         )
         config = SimpleNamespace(text=DEFINITION, resources={"unit": None}, cluster=Mock(nodes=tuple("abc")))
@@ -356,15 +354,13 @@ async def test_refused_run_leaves_the_record_of_an_interrupted_one_on_its_node_i
     assert node.records.list_open() == [unfinished]
 
 
-@pytest.mark.parametrize(("version", "begins"), [(OPERATION_VERSION, False), (OPERATION_VERSION - 1, True)])
 @on_loop
-async def test_run_needs_the_confirmation_of_each_live_peer_that_has_records(node, version, begins):
+async def test_run_needs_the_confirmation_of_each_live_peer(node):
     node.silent.add("c")
-    node.versions["c"] = version
     with hold_lock(node.home, ["app"], Holder(id=RECORD.id)):
         refusal = await node.records.put(RECORD)
-    assert refusal == ("" if begins else "c did not confirm the record of the operation")
-    assert len(node.records.list_open()) == begins
+    assert refusal == "c did not confirm the record of the operation"
+    assert not node.records.list_open()
 
 
 @pytest.mark.parametrize(

@@ -61,16 +61,8 @@ def create_pair() -> tuple[Agent, Agent]:
     return Agent(A, two_paths(PORT), heartbeat=HEARTBEAT), Agent(B, two_paths(PORT), heartbeat=HEARTBEAT)
 
 
-@pytest.mark.parametrize(
-    ("match", "has_datagrams"),
-    [(LARGE, False), ("meta l4proto tcp", True)],
-    ids=["large packets, earlier release", "tcp"],
-)
-def test_long_report_and_message_arrive(
-    namespace: NetworkNamespace, monkeypatch: pytest.MonkeyPatch, match: str, has_datagrams: bool
-) -> None:
-    if not has_datagrams:
-        monkeypatch.setattr("agent.comm.comm.DATAGRAM_VERSION", 99)
+@pytest.mark.parametrize("match", [LARGE, "meta l4proto tcp"], ids=["large packets", "tcp"])
+def test_long_report_and_message_arrive(namespace: NetworkNamespace, match: str) -> None:
     drop(namespace, LARGE)
     drop(namespace, match)
 

@@ -18,8 +18,7 @@ from agent.aws.scheduled_events import Announcement
 from agent.config.toml.host_port import HostPort
 from agent.core.messages import BringInService, Maintain, Maintenance
 from agent.core.policy import reachability
-from agent.core.protocol_version import CURRENT_VERSION
-from agent.runtime import move_targets, readiness_schedule
+from agent.runtime import readiness_schedule
 from agent.runtime.client_paths import monitor
 from agent.runtime.client_paths.targets import Target
 from agent.runtime.move_targets import MoveTargets
@@ -278,17 +277,6 @@ def test_switchover_validates_kits_of_target_once(command, monkeypatch) -> None:
     monkeypatch.setattr(readiness_schedule, "SETTLE_S", 600.0)  # No scheduled check interferes.
     simulate(scenario, seed=1)
     assert validated == ["b"]
-
-
-def test_switchover_checks_older_target_after_its_readiness(calls, monkeypatch) -> None:
-    case = CASES["switchover"]
-
-    async def scenario(cluster: VirtualCluster) -> tuple[str, bool]:
-        await prepare(cluster, case, calls)
-        return await observe(cluster, case, calls, monkeypatch)
-
-    monkeypatch.setattr(move_targets, "TARGET_PROBE_VERSION", CURRENT_VERSION + 1)
-    assert simulate(scenario, seed=1) == (f"{case.checks} access start", True)
 
 
 @pytest.mark.parametrize(

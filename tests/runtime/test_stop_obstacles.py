@@ -56,7 +56,7 @@ async def test_working_force_remove_script_leaves_no_obstacle(tmp_path: Path, te
 
 
 @on_loop
-async def test_hung_search_or_older_owner_prevents_nothing(
+async def test_hung_search_prevents_nothing(
     tmp_path: Path, text: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(GenericKit, "stop_obstacles", lambda *_: asyncio.Event().wait())
@@ -65,8 +65,6 @@ async def test_hung_search_or_older_owner_prevents_nothing(
         await until_b_stands_by(a)
         assert "timed out" in (await b.agent.context.find_obstacles([NAME]))[0].problem
         assert await b.agent.context.check_move(NAME, PEER) == ""
-        monkeypatch.setattr(stop_obstacles, "OBSTACLES_VERSION", 1_000)
-        assert await b.agent.context.find_obstacles([NAME]) == []
 
 
 @on_loop

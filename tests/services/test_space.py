@@ -257,22 +257,6 @@ def test_hung_measurement_hides_no_other_disk_and_ends_before_the_unmount(disks:
     simulate(scenario)
 
 
-def test_older_owner_gets_no_records_and_ends_the_stale_warning(
-    disks: Disks, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(monitor, "SPACE_VERSION", 1_000)  # Each node takes its peer for an older release.
-
-    async def scenario(cluster: VirtualCluster) -> None:
-        disks.data = figures(20)
-        await cluster.start(cluster_toml())
-        await wait_rounds()
-        assert [view["node"] for view in await list_filesystems(cluster, "b")] == ["b"]
-        assert (await cluster["a"].kage("switchover", "app")).code == 0
-        assert [view["path"] for view in await list_filesystems(cluster)] == ["/"]
-
-    simulate(scenario)
-
-
 def test_gauge_runs_the_real_stat_and_backs_off_after_a_failure(tmp_path: Path) -> None:
     async def scenario() -> None:
         real = gauge.Gauge(Runner(tmp_path / "output"), tmp_path)

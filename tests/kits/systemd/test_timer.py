@@ -106,21 +106,20 @@ async def test_owner_shares_each_run_until_it_stops(host, monkeypatch):
     await until(lambda: asyncio.all_tasks() <= before)
 
 
-@pytest.mark.parametrize(("version", "is_shared"), [(5, True), (4, False)])
 @on_loop
-async def test_exchange_keeps_later_time_and_skips_lost_or_older_peers(version, is_shared):
+async def test_exchange_keeps_later_time_and_skips_lost_peers():
     setup = Mock(tag="job", kit="systemd", parameters=dict.fromkeys("abcd", Mock(unit=TIMER)))
     hierarchy = Mock(resources=[setup])
     context = SimpleNamespace(
         me="a",
         config=Mock(resources={"job": setup}, cluster=Mock(nodes=[*"abcd"], hierarchies=[hierarchy])),
-        cluster=Mock(alive_peers=lambda: ["b", "c"], protocol_version={"b": 5, "c": version, "d": 5}.get),
+        cluster=Mock(alive_peers=lambda: ["b", "c"]),
         rpc=Mock(call_all=AsyncMock(return_value=({"b": 2_000.0}, {}))),
     )
     timer.advance_stamp(TIMER, 1_000)
-    assert await TimerStamps(context).share("job") == is_shared
+    assert await TimerStamps(context).share("job")
     peers, _, sent = context.rpc.call_all.call_args.args
-    assert (peers, sent) == ({"b", "c"} if is_shared else {"b"}, Stamp(TIMER, 1_000))
+    assert (peers, sent) == (["b", "c"], Stamp(TIMER, 1_000))
     handle = context.rpc.register.call_args.args[1]
     assert [await handle(Stamp(TIMER, to)) for to in (1_500, 3_000)] == [2_000, 3_000]
     assert (await handle(Stamp("other.timer", 1_000)), timer.read_stamp("other.timer")) == (0, 0)
