@@ -1,7 +1,7 @@
 """Checks that the product takes no decision from the wording of its own messages, and tests that check.
 
 A message can be reworded or translated, so whatever a program must recognize has a code, a phrase id or a
-field. Only `agent.core.legacy_text` reads sentences, because earlier releases send nothing else.
+field. Only `agent.core.legacy_text` reads sentences, because earlier releases have stored nothing else.
 """
 
 from __future__ import annotations

@@ -228,7 +228,7 @@ REASONS = {
 }
 
 
-# The reason that identifies the maintenance of `kage protect` to agents before 0.6.0. It must not change.
+# The reason in the maintenance records that `kage protect` has stored before 0.6.0. It must not change.
 GROWTH_REASON = (
     "kage protect is adding a data directory. If it was interrupted, do not start the units or end this "
     "mode, but repeat that command on the same node"

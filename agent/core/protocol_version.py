@@ -40,29 +40,9 @@ from agent.core.messages import (
 FIRST_VERSION = 1  # the version of a heartbeat that announces none
 CURRENT_VERSION = 8  # the version of this agent
 OLDEST_SUPPORTED_VERSION = 7  # the version of the previous release, the only other one that a cluster may mix
-KEY_ALIASES = 3  # the first version that reads the key spellings of `agent.config.aliases`
-OVERRIDE_SYNC_VERSION = 3  # the first version with the RPC `balancer-overrides` (`pools.override_sync`)
-READINESS_VERSION = 4  # the first version that reports readiness and ranks by it (`policy.readiness`)
-SEQUENCE_VERSION = 5  # the first version with the RPC `begin-sequence` (`agent.api.routes.sequences`)
-RESTART_VERSION = 4  # the first version with the command `Restart`
 OUTPUT_VERSION = 8  # the first version that keeps output out of its sentences (`agent.core.output`)
-PREVIEW_VERSION = 7  # the first version with the RPC `follow-preview` (`agent.services.config_files`)
 RENEWAL_VERSION = 8  # the first version that renews expiring maintenance (`policy.maintenance_renewal`)
-HOST_REQUEST_VERSION = 4  # the first version that has host requests and start guards
-RESTORE_MARKER_VERSION = 5  # the first version that obeys the marker of an unfinished restore
 OPERATION_VERSION = 6  # the first version that has the records of guided operations
-DATA_CHECK_SINCE = 6  # the first version that rejects a change that separates a service from its data
-FINE_BITMAP_VERSION = 5  # the first version that reads the fine bitmap of a mirror
-DAYS_SINCE = 6  # the first version that reads the unit "d" in a configuration file
-DEFAULTS_SINCE = 6  # the first version that reads the key `defaults`
-DEFAULTS_0_7_VERSION = 7  # the first version that reads `defaults = "0.7"`
-# The first version that has several open incidents of one subject, and the sentences that came with them.
-FURTHER_INCIDENTS_VERSION = 7
-RECORDS_SINCE = 5  # the first version that reads the keys of `agent.config.records`
-HEALTH_CHECK_VERSION = 3  # the first version that reads the table `health_check` of a resource
-WILDCARD_HOSTS_VERSION = 3  # the first version that reads `*.example.com` in the `hosts` of a rule
-TCP_POOL_VERSION = 4  # the first version that reads a balancer's TCP pools
-FIRST_CHECKED_VERSION = 3  # Additions to the configuration are checked from this version on.
 
 _T = TypeVar("_T")
 # Types that are the same in every version; they make up most of a report.

@@ -32,12 +32,12 @@ def trust_replica(
     *,
     first: bool,
     receiver: NodeId | None = None,
-    lose: tuple[NodeId, ...] | None = None,
+    lose: tuple[NodeId, ...] = (),
 ) -> Answer:
     """Declare the replica on `node` authoritative, and return the answer to that command.
 
     `first` selects `kage mirror create` instead of `kage mirror force`. The command is sent to `receiver`, by
-    default `node`. `lose` is `--lose-writes-of`, and None imitates an older agent that lacks this option.
+    default `node`. `lose` is `--lose-writes-of`.
     """
     command = TrustReplica(hierarchy=GROUPWARE, node=node, first=first, lose_writes_of=lose)
     request = world.command(receiver or node, command)

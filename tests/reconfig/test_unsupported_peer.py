@@ -65,7 +65,7 @@ def test_status_names_the_peer_and_no_planned_move_reaches_it() -> None:
         await cluster.start(OLD)
         assert REFUSAL in (await cluster["a"].kage("status")).stdout
         for command in (("switchover", "app"), ("switchover", "app", "--node", "b", "--force"), ("leave",)):
-            result = await cluster["a"].kage(*command, "--yes")
+            result = await cluster["a"].kage(*command)
             print(command, result)
             assert result.code != 0
             assert "too old" in result.stdout + result.stderr, result
@@ -80,7 +80,9 @@ def test_status_names_the_peer_and_no_planned_move_reaches_it() -> None:
 def test_guided_command_is_refused() -> None:
     async def scenario(cluster: VirtualCluster) -> None:
         await cluster.start(OLD)
-        record = OperationRecord(id="run", kind=PROTECT, hierarchy="shop", node="a", command="kage protect")
+        record = OperationRecord(
+            id="run", kind=PROTECT, hierarchy="shop", node="a", command="kage protect", user="root"
+        )
         assert REFUSAL in await cluster["a"].call(cluster["a"].agent.context.operations.records.put(record))
 
     simulate(scenario)

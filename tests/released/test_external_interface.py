@@ -24,7 +24,13 @@ CHUNK_DEFAULT_CHANGE = ".bitmap_chunk_kib: 64 became None"
 DEFAULTS_KEY_CHANGE = "cluster.toml: hierarchy.* HierarchyTable: defaults: default: '0.5' became None"
 DEFAULTS_MODEL_CHANGES = (".with_new_defaults is gone", ".with_0_7_defaults is gone")
 # The deleted messages. List an id here only if no release has stored it in an event.
-DELETED_MESSAGES = {"hint-upgrade", "mistake-needs-upgrade"}
+DELETED_MESSAGES = {
+    "apply-later-by-hand",
+    "apply-peer-too-old",
+    "pool-maintenance-unsupported",
+    "hint-upgrade",
+    "mistake-needs-upgrade",
+}
 
 
 def without_wording(value: Any) -> Any:

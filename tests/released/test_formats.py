@@ -41,19 +41,23 @@ ADDED_FIELDS = {
     "resource-activity": {"output"},
     "takeover-needs": {"directories"},
 }
+# The JSON fields that the previous release sends, but reads only from peers of even earlier releases.
+RETIRED_FIELDS = {"configuration": {"earlier"}}
 # The topics that the previous release sends only to peers of even earlier releases.
 RETIRED_TOPICS = {"relied-on", "stop-with"}
 ZLIB_HEADER = b"x"  # No JSON document begins with it.
 
 
-def without_additions(topic: str, body: bytes) -> bytes:
-    """Return an encoded request or response without the topic's `ADDED_FIELDS`."""
-    if not body or topic not in ADDED_FIELDS:
+def without_changed_fields(topic: str, body: bytes) -> bytes:
+    """Return an encoded request or response without the topic's `ADDED_FIELDS` and `RETIRED_FIELDS`."""
+    changed = ADDED_FIELDS.get(topic, set()) | RETIRED_FIELDS.get(topic, set())
+    if not body or not changed:
         return body
-    added = ADDED_FIELDS[topic]
-    body = zlib.decompress(body) if body.startswith(b"x") else body  # No JSON starts like a zlib header.
+    body = zlib.decompress(body) if body.startswith(ZLIB_HEADER) else body
     return msgspec.json.encode(
-        json.loads(body, object_hook=lambda fields: {key: fields[key] for key in fields if key not in added})
+        json.loads(
+            body, object_hook=lambda fields: {key: fields[key] for key in fields if key not in changed}
+        )
     )
 
 
@@ -88,8 +92,13 @@ def test_every_recorded_format_has_a_current_type(commit: str) -> None:
 @pytest.mark.parametrize("commit", LATER_RELEASES)
 def test_formats_keep_their_schemas_and_decode_without_loss(commit: str) -> None:
     for name, recording in recorded(commit, "formats.json").items():
-        assert list(breaking_changes(schema(FORMATS[name]), recording["schema"])) == [], name
-        assert losses(recording["sample"].encode(), FORMATS[name]) == [], name
+        topic = name.removesuffix(" request").removesuffix(" response")
+        if topic != name and commit != PREVIOUS_RELEASE:
+            continue  # No release stores an RPC message.
+        retired = [f"object: {field} is gone" for field in RETIRED_FIELDS.get(topic, ())]
+        changes = breaking_changes(schema(FORMATS[name]), recording["schema"])
+        assert [change for change in changes if change not in retired] == [], name
+        assert losses(without_changed_fields(topic, recording["sample"].encode()), FORMATS[name]) == [], name
 
 
 def test_rpc_topics_keep_their_names() -> None:
@@ -100,23 +109,23 @@ def test_rpc_methods_reproduce_recorded_bytes() -> None:
     for name, body in bodies().items():
         topic, part = name.split()
         codec = getattr(methods()[topic], part)
-        assert without_additions(topic, codec.encode(codec.decode(body))) == without_additions(topic, body), (
-            f"The {name} has changed. If older agents can ignore a new field, list it in ADDED_FIELDS."
-        )
+        assert without_changed_fields(topic, codec.encode(codec.decode(body))) == without_changed_fields(
+            topic, body
+        ), f"The {name} has changed. If older agents can ignore a new field, list it in ADDED_FIELDS."
 
 
 def test_worker_poll_shares_the_topic_of_worker_reports() -> None:
     report = bodies()["pool-report request"]
     assert (messages.POLL.topic, messages.POLL.request.encode(None)) == ("pool-report", b"")
     encoded = messages.POLL.response.encode(messages.POLL.response.decode(report))
-    assert without_additions("pool-report", encoded) == without_additions("pool-report", report)
+    assert without_changed_fields("pool-report", encoded) == without_changed_fields("pool-report", report)
 
 
 def test_json_rpc_bodies_decode_without_loss() -> None:
     for name, body in bodies().items():
         if name in FORMATS and name != "state response":
             document = zlib.decompress(body) if body.startswith(ZLIB_HEADER) else body
-            assert losses(document, FORMATS[name]) == [], name
+            assert losses(without_changed_fields(name.split()[0], document), FORMATS[name]) == [], name
 
 
 def test_plan_snapshot_decodes_without_loss() -> None:

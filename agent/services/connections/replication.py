@@ -6,7 +6,7 @@ call, and when the standby's agent has restarted. The lists are kept only in mem
 Invariants:
 - A standby stores a limited number of connections for each configured resource.
 - An update is small enough not to delay a vote, and nothing is sent while the lists do not change.
-- A peer that is down, or that runs a release without this method, causes no error and delays no other peer.
+- A peer that is down causes no error and delays no other peer.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ a peer or this node's kit appears, and at an interval. The kit merges them.
 
 Invariants:
 - Only a digest is sent while two nodes have the same overrides.
-- A peer that is down, or that runs a release without this method, causes no error.
+- A peer that is down causes no error.
 """
 
 from __future__ import annotations

@@ -58,17 +58,15 @@ def test_forcing_stale_replica_requires_lose_writes_of() -> None:
     world.command(A, take_out_of_service())
     world.run(2_000)
     option = f"To accept their loss, run on db-02: kage mirror force {FS} db-02 --lose-writes-of db-01"
-    for lose in (None, (), (B,)):  # db-01 is reachable and has every write.
+    for lose in ((), (B,)):  # db-01 is reachable and has every write.
         answer = trust_replica(world, B, first=False, receiver=A, lose=lose)
         assert (answer.accepted, answer.text) == (False, f"db-01 may have writes that db-02 lacks. {option}")
     assert in_sync(world, B) == (A,)
     assert trust_replica(world, B, first=False, receiver=A, lose=(A,)).accepted
 
 
-@pytest.mark.parametrize(("lose", "accepted"), [(None, True), ((), False), ((A,), True)])
-def test_force_from_older_agent_implies_lose_writes_of_offline_node(
-    lose: tuple[NodeId, ...] | None, accepted: bool
-) -> None:
+@pytest.mark.parametrize(("lose", "accepted"), [((), False), ((A,), True)])
+def test_force_requires_lose_writes_of_for_offline_node(lose: tuple[NodeId, ...], accepted: bool) -> None:
     world = running_mirror(nodes=(A, B, C), replicas=(A,))
     world.power_off(A)
     world.run(5_000)

@@ -227,7 +227,7 @@ def test_forced_replica_goes_in_service_and_reports_data_loss() -> None:
     world = running_mirror(replicas=(A,))
     world.power_off(A)
     world.run(5_000)
-    answer = trust_replica(world, B, first=False)
+    answer = trust_replica(world, B, first=False, lose=(A,))
     assert answer.accepted
     assert "the data that exists only on db-01 is lost" in answer.text
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=5_000)
@@ -247,7 +247,7 @@ def test_freshly_booted_node_accepts_force_only_after_startup_grace() -> None:
     world.run(1_000)
     assert "may still be running it" in trust_replica(world, B, first=False).text
     world.run(60_000)  # This is longer than the startup grace.
-    assert trust_replica(world, B, first=False).accepted
+    assert trust_replica(world, B, first=False, lose=(A,)).accepted
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=5_000)
 
 
@@ -264,7 +264,7 @@ def test_force_requires_owner_is_off_when_owner_agent_was_stopped() -> None:
         "db-02 has recorded that db-01 is powered off, but no node is eligible to "
         "run groupware. Run `kage mirror status` to see why"
     )
-    assert trust_replica(world, B, first=False).accepted
+    assert trust_replica(world, B, first=False, lose=(A,)).accepted
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=5_000)
 
 
@@ -287,7 +287,7 @@ def test_unexecuted_force_expires() -> None:
     world.power_off(A)
     world.run(5_000)
     world.machines[B].disk_full = True  # The takeover cannot be persisted.
-    assert trust_replica(world, B, first=False).accepted
+    assert trust_replica(world, B, first=False, lose=(A,)).accepted
     world.run(70_000)
     world.machines[B].disk_full = False
     world.run(70_000)

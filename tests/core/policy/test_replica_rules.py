@@ -162,7 +162,7 @@ def test_usable_replica_is_superseded_only_with_lose_writes_of(nodes: int) -> No
                 there.is_current if born else there.reachable and there.holds is Holds.WHOLE
             ):
                 continue
-            for verb, lose in product(("force", "begin", "create"), (None, (), {*NODES} - {other})):
+            for verb, lose in product(("force", "begin", "create"), ((), {*NODES} - {other})):
                 assert copies.rejection(verb, node, lose=lose), (state, verb, node, lose)
 
 
