@@ -514,7 +514,7 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path, staging: S
         )
         jobs.append(restartable("account drift", account.run))
         missed_addresses = MissedAddressMonitor(
-            agent.context, agent.readiness.run_command, agent.readiness.service
+            agent.context, agent.readiness.application_files.run_command, agent.readiness.service
         )
         jobs += [
             restartable("unused routes", UnusedRoutes(agent.context, agent.aws).run),

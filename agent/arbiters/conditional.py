@@ -34,7 +34,7 @@ from agent.arbiters.contract import (
 from agent.arbiters.documents import (
     UnreadableRecordError,
     UnsupportedFormatError,
-    decode_with_cluster_id,
+    decode,
     encode,
 )
 from agent.arbiters.hedging import hedge
@@ -226,7 +226,7 @@ class ConditionalArbiter:
     async def _read_any_record(self, hierarchy: HierarchyId) -> tuple[Record, str, Version] | None:
         try:
             stored = await self._store.get(hierarchy)
-            return stored and (*decode_with_cluster_id(stored[0], hierarchy), stored[1])
+            return stored and (*decode(stored[0], hierarchy), stored[1])
         except UnreadableRecordError as error:
             delete = (
                 "delete the arbiter's record while the nodes can reach "

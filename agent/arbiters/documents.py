@@ -47,13 +47,11 @@ def encode(record: Record, cluster_id: str = "") -> bytes:
     )
 
 
-def decode(content: bytes, hierarchy: HierarchyId) -> Record:
-    """Decode the arbiter record of `hierarchy` from JSON, or raise `UnreadableRecordError`."""
-    return decode_with_cluster_id(content, hierarchy)[0]
+def decode(content: bytes, hierarchy: HierarchyId) -> tuple[Record, str]:
+    """Return the arbiter record of `hierarchy`, and the ID of the cluster that wrote it or "".
 
-
-def decode_with_cluster_id(content: bytes, hierarchy: HierarchyId) -> tuple[Record, str]:
-    """Decode a record as `decode` does, and also return the ID of the cluster that wrote it, or ""."""
+    Raise `UnreadableRecordError` if `content` is not such a record.
+    """
     try:
         format_number = decode_json(content, type=_Header).kagemusha
         if format_number not in {BASE_FORMAT, EXTENDED_FORMAT}:

@@ -9,13 +9,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from agent.config.layout import find_tables, walk_tables
+from agent.config.layout import walk_tables
 from agent.config.resolve.resources import Kits
 from agent.config.toml.reader import parameters_of
 from agent.config.toml.values import Problems
 from recovery_kits import registry
-
-__all__ = ["Aliases", "aliases_of", "find_tables", "kit_aliases", "resolve_aliases"]
 
 Aliases = Mapping[str, str]  # The preferred spelling of each original key.
 

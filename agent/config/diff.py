@@ -25,7 +25,7 @@ from agent.config.resolve.membership import implied_region
 from agent.config.tables import PRESETS
 from agent.core.enums import Quorum
 from agent.core.ids import HierarchyId, NodeId, Tag
-from agent.core.locations import InService as InService  # noqa: PLC0414 (re-exported)
+from agent.core.locations import InService
 from agent.core.model import Cluster, Hierarchy, Resource, Thing
 from agent.system.devices import AUTO
 

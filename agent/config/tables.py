@@ -18,8 +18,7 @@ from msgspec import Meta
 from agent.config.errors import BadParameter
 from agent.config.ports import CLUSTER_PORT
 from agent.config.toml import typed
-from agent.config.toml.durations import DAY_MS as DAY_MS  # noqa: PLC0414 (re-export)
-from agent.config.toml.durations import format_duration
+from agent.config.toml.durations import DAY_MS, format_duration
 from agent.config.toml.host_port import HostPort
 from agent.config.toml.typed import MAX_BACKUP_INTERVAL_MS, MIN_BACKUP_INTERVAL_MS
 from agent.core.enums import OnAuthorityLost, OnShutdown, Quorum, Switchback

@@ -24,7 +24,6 @@ from typing import NamedTuple
 from agent.core.authority.forced_quorum import force_advice
 from agent.core.enums import RUNS, PeerStanding, Quorum
 from agent.core.ids import HierarchyId, NodeId, Tag
-from agent.core.ineligibility import describe
 from agent.core.messages import HierarchyReport, Report
 from agent.core.model import Cluster, Hierarchy, Thing
 from agent.core.phrases import Phrase, message
@@ -118,11 +117,6 @@ def ineligibility(state: NodeState, spec: Hierarchy, confirmed_off: Collection[N
             "unfit-owner-off", why=problem, peer=last_owner, node=state.me, name=spec.name
         )
     return None
-
-
-def conflict_reason(state: NodeState, spec: Hierarchy, confirmed_off: Collection[NodeId]) -> str:
-    """Return the English text of `ineligibility`, or "" if there is no reason."""
-    return describe(ineligibility(state, spec, confirmed_off))
 
 
 def is_new(state: NodeState, name: HierarchyId) -> bool:

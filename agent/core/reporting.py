@@ -19,7 +19,7 @@ from agent.core.policy import (
     strays,
 )
 from agent.core.policy.eligibility import active_failure, ineligibility
-from agent.core.policy.vote_count import OUTDATED_VOTER_LIST, arbiter_errors  # noqa: F401 (released here)
+from agent.core.policy.vote_count import arbiter_errors
 
 
 def build_report(

@@ -52,7 +52,6 @@ SPAWN_PAUSE_S = 0.01
 DIAGNOSIS_TIMEOUT_S, HUNG_DIAGNOSIS_TIMEOUT_S = 10.0, 1.0
 # The maximum length of a failure detail in characters, and how many of those are taken from its start.
 MAX_DETAIL_CHARS = 2_000
-DETAIL_HEAD_CHARS = 200  # Unused, but released.
 
 # Actions that report UNKNOWN instead of FAILED if the host runs out of memory, descriptors or disk space, so
 # that the shortage causes no failover. A remove is excluded, because nothing would follow an unknown result.

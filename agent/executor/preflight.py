@@ -60,11 +60,6 @@ def with_location(config: Config, node: NodeId, tag: Tag, finding: Finding) -> F
     return finding
 
 
-async def preflight_errors(*arguments: Any, **options: Any) -> list[str]:
-    """Return only the messages of `preflight_problems`, which takes the same arguments."""
-    return [problem.text for problem in await preflight_problems(*arguments, **options)]
-
-
 async def preflight_problems(
     cluster: Cluster,
     kits: Mapping[Tag, Kit[Any]],

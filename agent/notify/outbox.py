@@ -23,7 +23,7 @@ from typing import Protocol
 
 from agent.core.effects import Kind, Notice, Severity
 from agent.core.output import attach_output
-from agent.core.phrases import Text, message
+from agent.core.phrases import message
 from agent.notify.contract import Destination, NotSentError
 from agent.notify.cursor import CorruptPositionError, PositionFile
 from agent.notify.message import NoticeLogEntry, NoticeMessage, build_message, dropped_message
@@ -40,8 +40,6 @@ REPORT_FAILURE_AFTER_S = (
 SAVE_INTERVAL_IDS = 500  # While all notices are filtered out, the position is saved once per this many IDs.
 
 _log = logging.getLogger(__name__)
-
-EmitNotice = Callable[[Kind, Severity, Text], None]
 
 
 class NoticeSource(Protocol):

@@ -55,7 +55,8 @@ from agent.reconfig.protocol import RESERVATION_TIMEOUT_S, Base, Lineage, State
 from agent.reconfig.reload import Reloader
 from agent.reconfig.validation import ConfigRejectedError
 from agent.runtime.context import ServiceContext
-from agent.runtime.result import Rejection, Status, join_lines
+from agent.runtime.request_status import Status
+from agent.runtime.result import Rejection, join_lines
 
 # A stop releases the lease, so the vote for it excludes no other node for long. This limit is shorter than
 # the time that the first phase of any change may take after the check of the quorum.

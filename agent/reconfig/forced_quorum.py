@@ -34,7 +34,8 @@ from agent.reconfig.history import PendingVersion, Version, save_pending_restart
 from agent.reconfig.reload import Reloader
 from agent.reconfig.validation import ConfigRejectedError
 from agent.runtime.context import ServiceContext
-from agent.runtime.result import Rejection, Result, Status, join_lines, rejection_of
+from agent.runtime.request_status import Status
+from agent.runtime.result import Rejection, Result, join_lines, rejection_of
 from agent.system.blocking import DiskRunner
 
 DISK_TIMEOUT_S = 10.0

@@ -10,11 +10,12 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Literal, NamedTuple
 
-from agent.config.diff import InService, plan
+from agent.config.diff import plan
 from agent.config.model import Config, ResourceSetup
 from agent.config.redaction import redact
 from agent.core.enums import Switchback
 from agent.core.ids import HierarchyId, NodeId, Tag
+from agent.core.locations import InService
 from agent.core.phrases import Phrase, message
 from agent.plan.outcome import HierarchyOutcome
 from agent.reconfig.entry_points import EntryPoint, find_entry_points

@@ -12,11 +12,12 @@ from agent.comm.keys import Keyring
 from agent.core.effects import Kind, Severity
 from agent.core.phrases import message
 from agent.reconfig.active import SAVED_KEYS_FILE
-from agent.reconfig.rejected_file import KEY_FILE, FileRejection, report_rejection
+from agent.reconfig.rejected_file import FileRejection, report_rejection
 from agent.reconfig.validation import ConfigRejectedError
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Result
 from agent.system.blocking import DiskRunner
+from agent.system.condition_view import KEY_FILE
 
 
 class KeyFile:

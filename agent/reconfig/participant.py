@@ -18,7 +18,8 @@ from agent.reconfig.history import PendingVersion, Version
 from agent.reconfig.protocol import Base, Lineage, Participation, State
 from agent.reconfig.reload import PREVIEW_TIMEOUT_S, RESPONSE_TIMEOUT_S, Reloader
 from agent.runtime.context import ServiceContext
-from agent.runtime.result import Result, Status
+from agent.runtime.request_status import Status
+from agent.runtime.result import Result
 from agent.system.data_overrides import DATA_OVERRIDES
 
 VALIDATE_TIMEOUT_S = PREVIEW_TIMEOUT_S + 4.0  # the RPC timeout of the longest request

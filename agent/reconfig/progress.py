@@ -16,7 +16,8 @@ from agent.reconfig.participant import ConfigResponse
 from agent.reconfig.protocol import State, number_of
 from agent.reconfig.reload import change_timeout_s
 from agent.reconfig.rolling_restart import AGENT_RESTART_S, SETTLE_FACTOR
-from agent.runtime.result import Result, Status, join_lines
+from agent.runtime.request_status import Status
+from agent.runtime.result import Result, join_lines
 
 _STATE_MESSAGES = {
     State.IDLE: message("apply-idle"),

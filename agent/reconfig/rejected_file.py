@@ -9,8 +9,7 @@ from agent.core.effects import Kind
 from agent.core.output import find_output
 from agent.core.phrases import Text, message
 from agent.i18n import in_english
-from agent.system.condition_view import CONFIG_FILE as CONFIG_FILE  # noqa: PLC0414 (part of this interface)
-from agent.system.condition_view import KEY_FILE as KEY_FILE  # noqa: PLC0414 (part of this interface)
+from agent.system.condition_view import KEY_FILE
 from agent.system.conditions import Conditions
 
 

@@ -48,7 +48,7 @@ from agent.reconfig.active import (
 from agent.reconfig.history import ConfigHistory, PendingVersion, read_pending_restart, save_pending_restart
 from agent.reconfig.impact import altered_resources, describe_moves, describe_stopped_pools, stop_timeout_s
 from agent.reconfig.key_reload import KeyFile
-from agent.reconfig.rejected_file import CONFIG_FILE, FileRejection, report_rejection
+from agent.reconfig.rejected_file import FileRejection, report_rejection
 from agent.reconfig.rolling_restart import RollingRestart
 from agent.reconfig.startup import StartupConfig
 from agent.reconfig.validation import (
@@ -58,10 +58,12 @@ from agent.reconfig.validation import (
     RestartRequiredError,
 )
 from agent.runtime.context import ServiceContext
-from agent.runtime.result import Result, Status, join_lines
+from agent.runtime.request_status import Status
+from agent.runtime.result import Result, join_lines
 from agent.runtime.supervisor import FatalError
 from agent.system.blocking import DiskRunner
 from agent.system.clock import boottime_ms
+from agent.system.condition_view import CONFIG_FILE
 from agent.system.data_overrides import DATA_OVERRIDES
 from recovery_kits.contract import Kit
 

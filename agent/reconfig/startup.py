@@ -22,13 +22,14 @@ from agent.comm.codec import HeartbeatFrame
 from agent.comm.keys import Keyring
 from agent.comm.passive_probe import collect_heartbeats, peers_by_path_set
 from agent.comm.sockets import check_port
-from agent.config.diff import InService, plan
+from agent.config.diff import plan
 from agent.config.errors import ConfigError, Problem
 from agent.config.load import load, parse
 from agent.config.model import Config
 from agent.config.redaction import redact
 from agent.core.enums import Quorum
 from agent.core.ids import HierarchyId, NodeId
+from agent.core.locations import InService
 from agent.core.messages import Register
 from agent.fencing.secretfiles import newly_exposed_secrets
 from agent.i18n import in_english

@@ -12,14 +12,14 @@ from msgspec.structs import replace
 
 from agent.arbiters.contract import Arbiter
 from agent.comm.rpc import EMPTY, Method, json_of
-from agent.config.diff import InService, Plan, plan
+from agent.config.diff import Plan, plan
 from agent.config.errors import ConfigError
 from agent.config.load import parse, read_text
 from agent.config.model import Config
 from agent.config.redaction import redact
 from agent.config.resolve.workers import config_for_node, is_worker
 from agent.core.ids import NodeId, Tag
-from agent.core.locations import in_service
+from agent.core.locations import InService, in_service
 from agent.core.node import Node
 from agent.core.peer_versions import find_refusal
 from agent.core.phrases import Text, message

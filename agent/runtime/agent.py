@@ -456,7 +456,7 @@ class Agent:
             restartable("history", self.history.run),
             restartable("readiness", self.readiness.run),
             restartable("shortfalls", self.readiness.known.run),
-            restartable("file history", self.readiness.history.run),
+            restartable("file history", self.readiness.application_files.history.run),
             restartable("switchback", self._move_targets.run),
             restartable(
                 "outages", PlannedOutages(self.node, self.history.notices_by_node, self.notices.add).run
@@ -669,7 +669,7 @@ class Agent:
             case Publish(report):
                 self.comm.publish(report)
                 self.conditions.drop(self._is_obsolete)
-                self.readiness.history.note_roles()
+                self.readiness.application_files.history.note_roles()
                 self.report_changed.set()
             case Send(to, message):
                 self.comm.send(to, message)

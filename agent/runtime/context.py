@@ -20,10 +20,9 @@ from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Command
 from agent.core.phrases import Text
 from agent.core.protocol_version import CURRENT_VERSION
-from agent.runtime.move_checks import MoveCause
 from agent.runtime.operations.gate import OperationGate
-from agent.runtime.planned_moves import CheckPeer, CheckTarget, PlannedMove, PlannedMoves
-from agent.runtime.stop_obstacles import Obstacle, describe_certain, find_none
+from agent.runtime.planned_moves import CheckPeer, CheckTarget, PlannedMoves
+from agent.runtime.stop_obstacles import Obstacle, find_none
 from agent.runtime.view import ClusterView
 from agent.system.clock import Clock
 from agent.system.condition_view import ConditionView
@@ -112,35 +111,3 @@ class ServiceContext:
     def peers(self) -> list[NodeId]:
         """Return the other configured voters, whether or not they are reachable."""
         return [node for node in self.config.cluster.nodes if node != self.me]
-
-    # Release 0.6.0 had the following methods. New code names its cause in a call of `moves.check`.
-
-    def check_operation(self, name: HierarchyId) -> str:
-        """Return the reason why a guided operation forbids a planned move of a hierarchy, or ""."""
-        return self.operations.check_move(name) if self.operations else ""
-
-    async def check_stop(self, *names: HierarchyId) -> str:
-        """Return the reason why the owner of the hierarchies `names` could not stop them, or ""."""
-        return describe_certain(await self.find_obstacles(names))
-
-    async def check_move(self, name: HierarchyId, target: NodeId | None) -> str:
-        """Return the owner's or the target's reason not to move a hierarchy to `target`, or ""."""
-        move = PlannedMove(hierarchy=name, target=target)
-        return (await self.moves.check(MoveCause.SWITCHOVER_PLAN, move)).reason
-
-    async def check_departure(self, node: NodeId) -> str:
-        """Return the owner's or the targets' reasons not to move all hierarchies off `node`, or ""."""
-        return (await self.moves.check(MoveCause.LEAVE, PlannedMove(node=node))).reason
-
-    async def check_evacuation(self, node: NodeId) -> str:
-        """Return the certain reasons why the moves for the maintenance of `node` would fail, or ""."""
-        return (await self.moves.check(MoveCause.MAINTENANCE_COMMAND, PlannedMove(node=node))).reason
-
-    async def check_successors(self, node: NodeId, *, leaves: bool = False) -> str:
-        """Return the reasons not to move the hierarchies of `node`, which is lost or `leaves`, or ""."""
-        cause = MoveCause.LEAVE_PLAN if leaves else MoveCause.NODE_LOSS_PLAN
-        return (await self.moves.check(cause, PlannedMove(node=node, obstacles=()))).reason
-
-    def movable_hierarchies(self, node: NodeId) -> list[HierarchyId]:
-        """Return the hierarchies that `node` owns, except those in maintenance."""
-        return self.moves.movable_hierarchies(node)

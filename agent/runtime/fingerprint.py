@@ -20,8 +20,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from agent.executor.data_placement import is_on_system_disk
-from agent.runtime.comparison import file_facts, file_rules
+from agent.runtime.comparison import file_rules
 from agent.runtime.comparison.file_facts import NO_EXCLUSIONS, Detail, FileFacts, FileKind, read_facts
+from agent.runtime.comparison.file_rules import ABSENT
 from agent.runtime.comparison.packages import PackageDatabase
 from agent.runtime.comparison.scope import Scope
 from agent.system.blocking import BlockingRunner
@@ -31,9 +32,7 @@ from recovery_kits.sdk.output import read_output
 if TYPE_CHECKING:
     from cryptography.x509 import Certificate
 
-ABSENT = file_rules.ABSENT
 KINDS = ("file", "program", "user", "group", "link", "listing", "locale")
-MAX_HASHED_BYTES = file_facts.MAX_HASHED_BYTES
 _MAX_CHAIN_LENGTH = 5  # A file with more certificates is a trust store.
 _TIMEOUT_S = 3.0
 _MAX_DISK_CALLS = 4

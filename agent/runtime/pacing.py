@@ -14,7 +14,6 @@ from contextlib import asynccontextmanager, suppress
 
 from agent.core.authority.arbiter_vote import ARBITER_SLOTS
 
-SLOTS = ARBITER_SLOTS
 MAX_DEFERRAL_S = 0.5
 
 
@@ -22,7 +21,7 @@ class Pacer:
     """A first-in, first-out limit on the number of requests that have started recently."""
 
     def __init__(self, hold_s: float) -> None:
-        self._hold_s, self._slots = hold_s, asyncio.Semaphore(SLOTS)
+        self._hold_s, self._slots = hold_s, asyncio.Semaphore(ARBITER_SLOTS)
         self._requests, self._drained = 0, asyncio.Event()  # the requests that hold or await a slot
 
     @asynccontextmanager
@@ -51,7 +50,7 @@ class Pacer:
 
     async def wait_for_burst(self) -> None:
         """Wait, for at most `MAX_DEFERRAL_S`, until a burst of more requests than slots has been served."""
-        if self._requests > SLOTS:
+        if self._requests > ARBITER_SLOTS:
             self._drained.clear()
             with suppress(TimeoutError):
                 async with asyncio.timeout(MAX_DEFERRAL_S):

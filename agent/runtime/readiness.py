@@ -51,7 +51,7 @@ from agent.runtime.readiness_schedule import CheckSchedule
 from agent.runtime.service_records import ServiceRecords
 from agent.runtime.view import running_owner
 from agent.system.blocking import DiskRunner
-from agent.system.free_space import NEARLY_FULL_BYTES, NEARLY_FULL_FRACTION, measure_space
+from agent.system.free_space import measure_space
 from agent.system.readiness_checks import Alarm, CheckId, effect_of
 from agent.system.service_view import ServiceView
 from recovery_kits.contract import Finding, Part, Run
@@ -61,9 +61,6 @@ REQUEST_INTERVAL_S = 1.0  # the minimum time between the starts of two requested
 CERTIFICATE_WARNING_DAYS = 14  # A certificate that expires within this many days is reported.
 PEER_CHECK_TIMEOUT_S = MAX_CHECK_S + 4.0  # the time for a peer to run its checks at an operator's request
 DISK_TIMEOUT_S = 3.0
-# Release 0.6.0 had these limits here.
-MIN_FREE_FRACTION = NEARLY_FULL_FRACTION
-SUFFICIENT_FREE_BYTES = NEARLY_FULL_BYTES
 
 NO_ARBITER = Shortfall(
     "arbiter",
@@ -158,15 +155,6 @@ class Readiness:
         self.needs = application.needs
         self.differences = application.differences
         self.essentials = application.essentials
-        # Release 0.6.0 had these members here.
-        self.run_command = application.run_command
-        self.packages = application.packages
-        self.upgrades = application.upgrades
-        self.history = application.history
-        self.host = application.host
-        self.scope = application.scope
-        self.compared_items = application.compared_items
-        self.storage_roots = application.storage_roots
         self.known = KnownShortfalls(node, rpc)
         self.records = ReadinessRecords(node, self.known, state_dir=state_dir, feed=feed, emit=emit)
         self.service = ServiceRecords(

@@ -16,7 +16,7 @@ from agent.core.phrases import Text, message
 from agent.decoding import decode_json
 from agent.executor.preflight import ResourceProblem
 from agent.i18n import in_english
-from agent.runtime.request_status import Status as Status  # noqa: PLC0414 (re-exported)
+from agent.runtime.request_status import Status
 
 
 @dataclass(frozen=True)

@@ -26,7 +26,8 @@ from agent.i18n import in_english
 from agent.runtime.context import ServiceContext
 from agent.runtime.move_checks import Check, MoveCause
 from agent.runtime.planned_moves import PlannedMove
-from agent.runtime.result import REJECTION, Rejection, Result, Status
+from agent.runtime.request_status import Status
+from agent.runtime.result import REJECTION, Rejection, Result
 from agent.services.drill_cleanup import DrillCleanup, Undo
 
 NODE_EVENTS = ("node-lost", "leave")  # The drills that stop a node's agent, and with it a vote.

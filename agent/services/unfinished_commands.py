@@ -31,12 +31,11 @@ from agent.runtime.context import ServiceContext
 from agent.runtime.operations.gate import RECHECK_TIMEOUT_S
 from agent.runtime.operations.records import OperationRecords
 from agent.services.hosts import removal
-from agent.services.hosts.record import move_journal_path
 from agent.system import file_labels, user_paths
 from agent.system.blocking import DiskRunner
 from agent.system.documents import read_document
 from agent.system.operation_lock import LockHeldError
-from agent.system.operation_record import ADD_DIRECTORY, OperationRecord
+from agent.system.operation_record import ADD_DIRECTORY, OperationRecord, move_journal_path
 from agent.system.stores import StoreKind
 
 INTERVAL_S = 10.0  # A journal must be found twice in a row, because systemd repeats a command that is killed.

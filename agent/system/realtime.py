@@ -6,7 +6,6 @@ the caller.
 
 from __future__ import annotations
 
-import logging
 import os
 from contextlib import suppress
 
@@ -15,8 +14,6 @@ from agent.system.memory import load_interpreter, lock_memory
 WORKER_NICENESS = -20
 # Child processes and new threads start at normal priority. Only Linux has the flag.
 _RESET_ON_FORK: int = getattr(os, "SCHED_RESET_ON_FORK", 0)
-
-_log = logging.getLogger(__name__)
 
 
 def enable_realtime() -> list[str]:

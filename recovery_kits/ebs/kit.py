@@ -22,7 +22,6 @@ from recovery_kits.attachment.move import Attachment
 from recovery_kits.contract import CommandFailed, Permission, Tools
 from recovery_kits.ebs.volume import Volume
 from recovery_kits.filesystem.unmount import device_busy_reason
-from recovery_kits.linux.disks import BY_ID as BY_ID  # noqa: PLC0414 (Releases define it here.)
 from recovery_kits.linux.disks import ebs_link
 
 CLAIM_GRACE_S = 2.0  # How long to wait for exclusive access, because udev may briefly open the device.

@@ -10,8 +10,6 @@ from dataclasses import dataclass, field
 
 from agent.system import procfs
 
-unescape = procfs.unescape  # The kernel escapes space, tab, newline, backslash and # in octal.
-
 
 @dataclass(frozen=True)
 class Mount:
@@ -47,11 +45,6 @@ def is_below(path: str, folder: str) -> bool:
     return path == folder or path.startswith(folder.rstrip("/") + "/")
 
 
-def parse_mountinfo(text: str) -> list[Mount]:
-    """Parse the text of /proc/PID/mountinfo, keeping its order. Raises ValueError for a malformed line."""
-    return [_parse(line) for line in text.split("\n") if line]
-
-
 def read_mounts(process: str = "self") -> list[Mount]:
     """Return the mounts that are visible to a process. Raises OSError if the process has exited."""
     return list(map(_parse, procfs.read_lines(process, "mountinfo")))
@@ -76,11 +69,11 @@ def _parse(line: str) -> Mount:
     groups = dict(entry.partition(":")[::2] for entry in fields[6:])
     return Mount(
         device_number=fields[2],
-        root=unescape(fields[3]),
-        mount_point=unescape(fields[4]),
+        root=procfs.unescape(fields[3]),
+        mount_point=procfs.unescape(fields[4]),
         read_only="ro" in fields[5].split(",") or "ro" in rest[-1].split(","),
         type=rest[0],
-        source=unescape(rest[1]),
+        source=procfs.unescape(rest[1]),
         id=fields[0],
         parent_id=fields[1],
         shared=groups.get("shared", ""),

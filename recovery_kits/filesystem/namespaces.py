@@ -33,23 +33,10 @@ class Namespace:
         )
 
 
-def list_pids() -> list[int]:
-    """Return the IDs of all visible processes in ascending order."""
-    return procfs.list_pids()
-
-
 def name_of(pid: int) -> str:
     """Return the name of a process, or "" if it has exited."""
     try:
         return procfs.read_name(pid)
-    except OSError:
-        return ""
-
-
-def read_process_file(pid: int, name: str) -> str:
-    """Return the text of /proc/PID/NAME, or "" if the process has exited."""
-    try:
-        return procfs.read_file(pid, name).decode(errors="replace").strip()
     except OSError:
         return ""
 

@@ -9,11 +9,12 @@ from posixpath import normpath
 
 from agent.system.blocking import BlockingRunner
 from agent.system.package_hints import install_hint
+from agent.system.procfs import unescape
 from agent.system.programs import find_program
 from agent.system.text import shell_word
 from recovery_kits.contract import CommandFailed, Finding, Run
 from recovery_kits.filesystem.device import Device, FilesystemParameters
-from recovery_kits.filesystem.mounts import read_mounts, top_mount, unescape
+from recovery_kits.filesystem.mounts import read_mounts, top_mount
 from recovery_kits.sdk.output import read_output
 from recovery_kits.systemd.guard import requires_mount
 

@@ -98,11 +98,6 @@ async def remove_guard(run: Run, *units: str) -> None:
         forbid_start(unit)
 
 
-def guarded_units() -> list[str]:
-    """Return the units whose guard is installed on this node. Performs blocking disk I/O."""
-    return sorted({path.stem.removeprefix(PREFIX) for path in UNITS.glob(f"*.d/{PREFIX}*.conf")})
-
-
 def guard_files(unit: str) -> list[Path]:
     """Return the installed files of a unit's guard. Performs blocking disk I/O."""
     return [*sorted(UNITS.glob(f"*.d/{_file_name(unit)}")), *NEEDRESTART.glob(_file_name(unit))]

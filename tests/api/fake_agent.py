@@ -48,7 +48,8 @@ from agent.reconfig.history import Version, Versions
 from agent.reconfig.progress import ChangeResult
 from agent.runtime.move_checks import Check, MoveCause, checks_for
 from agent.runtime.planned_moves import Clearance, PlannedMove
-from agent.runtime.result import Rejection, Result, Status
+from agent.runtime.request_status import Status
+from agent.runtime.result import Rejection, Result
 from agent.services.approvals import Task
 from agent.services.config_files.messages import FileReport
 from agent.services.explain import Explanation

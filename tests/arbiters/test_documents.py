@@ -27,17 +27,20 @@ STORED = (  # The first release wrote these bytes. Never change them.
 
 
 def test_decode_reads_record_of_first_release() -> None:
-    assert decode(STORED, HIERARCHY) == RECORD
+    assert decode(STORED, HIERARCHY) == (RECORD, "")
 
 
 @pytest.mark.parametrize("voted_for", [None, NODE_B])
 def test_record_round_trips_through_encode_and_decode(voted_for: None) -> None:
     record = replace(RECORD, voted_for=voted_for)
-    assert decode(encode(record), HIERARCHY) == record
+    assert decode(encode(record), HIERARCHY) == (record, "")
 
 
 def test_decode_ignores_unknown_field() -> None:
-    assert decode(STORED.replace(b'"term":7,"nonce"', b'"term":7,"mood":[1],"nonce"'), HIERARCHY) == RECORD
+    assert decode(STORED.replace(b'"term":7,"nonce"', b'"term":7,"mood":[1],"nonce"'), HIERARCHY) == (
+        RECORD,
+        "",
+    )
 
 
 @pytest.mark.parametrize("missing", [b'"voted_for":"db-01",', b'"term":7,"nonce"', b',"nonce":"5f1d"'])
@@ -53,7 +56,7 @@ def test_record_with_long_lease_uses_extended_format() -> None:
     held = replace(RECORD, runs_ms=30_100, long=True)
     assert encode(held).startswith(b'{"kagemusha":2,')
     assert encode(RECORD).startswith(b'{"kagemusha":1,')
-    assert decode(encode(held), HIERARCHY) == held
+    assert decode(encode(held), HIERARCHY) == (held, "")
 
 
 def test_newer_format_is_reported_as_unsupported_not_corrupt() -> None:

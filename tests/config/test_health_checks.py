@@ -6,13 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from agent.config.diff import InService, plan
+from agent.config.diff import plan
 from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.config.model import Config
 from agent.config.resolve.workers import config_for_node
 from agent.config.schema.health_check import KEY
 from agent.core.ids import NodeId, Tag
+from agent.core.locations import InService
 from recovery_kits.registry import kits
 from tests.support.in_process_agent import CONFIG, ME, NAME
 

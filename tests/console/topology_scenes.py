@@ -7,10 +7,11 @@ from typing import Any
 
 import msgspec
 
-from agent.api.analysis.health import Evidence, with_health
+from agent.api.analysis.health import with_health
 from agent.api.analysis.replicas import with_replication
 from agent.api.reports import StatusReport
 from agent.api.reports.balancers import PoolReport
+from agent.api.reports.evidence import Evidence
 from agent.api.reports.mirrors import MirrorReport
 from agent.api.reports.topology import TopologyReport
 from agent.decoding import convert

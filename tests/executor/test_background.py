@@ -14,7 +14,7 @@ import pytest
 from agent.core.messages import BringInService, TakeOutOfService
 from agent.core.phrases import message
 from agent.daemon import build_reloader
-from agent.executor.preflight import preflight_errors
+from agent.executor.preflight import preflight_problems
 from recovery_kits.generic import GenericKit
 from tests.executor.test_controls import send_control
 from tests.reconfig.config_edits import WEB
@@ -213,7 +213,7 @@ async def test_kit_that_calls_exit_does_not_end_agent(
     async with running(agent):
         await until(lambda: notices_of_kind(agent, "duty-broke"))
         assert "SystemExit" in (await send_control(agent, "pause")).text
-        assert await preflight_errors(agent.config.cluster, agent.kits, agent.kits, ()) == []
+        assert await preflight_problems(agent.config.cluster, agent.kits, agent.kits, ()) == []
 
 
 @pytest.mark.parametrize("replicated", [False, True])

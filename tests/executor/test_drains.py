@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.api.analysis.health import Evidence, with_health
+from agent.api.analysis.health import with_health
+from agent.api.reports.evidence import Evidence
 from agent.core.authority.contract import AuthorityStatus
 from agent.core.enums import PeerStanding
 from agent.core.ids import FOREVER, Tag

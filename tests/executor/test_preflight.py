@@ -7,7 +7,7 @@ from typing import Any
 
 from agent.core.ids import Tag
 from agent.executor.factory import KitFactory
-from agent.executor.preflight import find_alias_conflicts, preflight_errors
+from agent.executor.preflight import find_alias_conflicts, preflight_problems
 from recovery_kits.contract import Kit
 from recovery_kits.filesystem import FilesystemKit
 from recovery_kits.filesystem.device import FilesystemParameters
@@ -41,7 +41,7 @@ async def test_device_alias_conflict_is_reported_for_new_resource(
     assert await find_alias_conflicts(kits, ["x"]) == []
     cluster = read_config(write_config(tmp_path)).cluster
     assert any(
-        "under another name" in each for each in await preflight_errors(cluster, kits, [Tag("db")], ())
+        "under another name" in each.text for each in await preflight_problems(cluster, kits, [Tag("db")], ())
     )
 
 
@@ -81,7 +81,8 @@ async def test_preflight_skips_objects_provided_by_inactive_dependencies(tmp_pat
     changed = [Tag("data"), Tag("program"), Tag("vip")]
 
     async def objected(*active: str) -> list[str]:
-        found = await preflight_errors(config.cluster, made, changed, [Tag(each) for each in active])
+        problems = await preflight_problems(config.cluster, made, changed, [Tag(each) for each in active])
+        found = [problem.text for problem in problems]
         return [each.partition(" (")[0].partition(";")[0] for each in found]
 
     disk, point = (

@@ -20,10 +20,11 @@ from agent.core.ids import NodeId, Tag
 from agent.executor import data_placement
 from agent.executor.data_placement import Placement, StorageMap, links_of, resolve
 from agent.executor.factory import KitFactory
-from agent.executor.preflight import preflight_errors
+from agent.executor.preflight import preflight_problems
 from agent.executor.takeover import Expectations, TakeoverVerifier
 from agent.process.runner import Runner
-from agent.runtime.fingerprint import ABSENT, HostFacts
+from agent.runtime.comparison.file_rules import ABSENT
+from agent.runtime.fingerprint import HostFacts
 from recovery_kits.contract import DataPath, Kit, NeededFile, Same
 from recovery_kits.filesystem import validation
 from recovery_kits.filesystem.device import Device, FilesystemParameters
@@ -134,7 +135,7 @@ def test_check_reports_unprotected_data_but_the_configuration_can_be_applied(
         ) is is_reported
     config = parse(text, tmp_path / "cluster.toml", kits())
     factory = KitFactory(NodeId("db-01"), config, tmp_path)
-    assert asyncio.run(preflight_errors(config.cluster, factory.make(config), [DB], ())) == []
+    assert asyncio.run(preflight_problems(config.cluster, factory.make(config), [DB], ())) == []
     factory.close()
 
 

@@ -15,13 +15,15 @@ from typing import Any
 
 from agent.process.runner import Runner
 from recovery_kits.mirror.nbd.devices import (
+    _INDEX,
     DeadLinkListener,
+    _send_command,
     connect,
     disconnect,
     find,
-    is_connected,
     reconfigure,
 )
+from recovery_kits.mirror.nbd.genetlink import attributes, u32
 from recovery_kits.mirror.nbd.negotiation import negotiate
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.server.export import Export
@@ -29,6 +31,7 @@ from recovery_kits.mirror.server.leg_server import DiskServer
 
 USER_TIMEOUT_MS = 600_000  # Long enough that only the NBD request timeout can end a link.
 NEGOTIATION_S, STOP_S = 60.0, 10.0
+NBD_CMD_STATUS, NBD_ATTR_DEVICE_LIST, NBD_DEVICE_CONNECTED = 5, 9, 2  # From linux/nbd-netlink.h.
 
 
 class LinkDriver:
@@ -63,7 +66,11 @@ class LinkDriver:
         return time.monotonic() - started
 
     async def connected(self, index: int) -> bool | None:
-        return await is_connected(index)
+        """Return whether a device is configured or held open, or None if it does not exist."""
+        (reply,) = _send_command(NBD_CMD_STATUS, u32(_INDEX, index))
+        for _, device in attributes(reply.attributes.get(NBD_ATTR_DEVICE_LIST, b"")):
+            return dict(attributes(device))[NBD_DEVICE_CONNECTED] != b"\0"
+        return None
 
     async def find(self, identifier: str) -> int | None:
         return find(identifier)

@@ -20,7 +20,7 @@ from agent.i18n import in_english
 from agent.reconfig.apply import CONFIGURATION, VALIDATE_TIMEOUT_S
 from agent.reconfig.drift import DRIFT_AFTER_S
 from agent.reconfig.startup import select_startup_config
-from agent.runtime.result import Status
+from agent.runtime.request_status import Status
 from tests.support.in_process_agent import ME, NAME, PEER, make_agent, notices_of_kind, running
 from tests.support.in_process_pair import DEAD_AFTER, WEB, running_node, running_pair, text, until_b_stands_by
 from tests.support.messages import english, fields, shows

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from agent.api.reports.plans import ENDLESS_MS
-from agent.config.diff import InService
 from agent.config.load import parse
+from agent.core.locations import InService
 from agent.i18n import in_english, texts
 from agent.reconfig.host_addresses import find_missing_service_addresses
 from agent.reconfig.interruptions import ClientImpact

@@ -24,7 +24,8 @@ from agent.reconfig import validation
 from agent.reconfig.active import SAVED_KEYS_FILE, read_saved_config, save_config
 from agent.reconfig.reload import Reloader
 from agent.reconfig.startup import StartupConfig
-from agent.runtime.result import Result, Status
+from agent.runtime.request_status import Status
+from agent.runtime.result import Result
 from agent.system.clock import boottime_ms
 from recovery_kits.registry import kits
 from tests.reconfig.config_edits import WEB, rewrite

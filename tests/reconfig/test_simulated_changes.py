@@ -7,7 +7,7 @@ import json
 
 from agent.cli import exits
 from agent.reconfig.participant import ConfigRequest
-from agent.runtime.result import Status
+from agent.runtime.request_status import Status
 from tests.support.virtual_cluster import (
     VirtualCluster,
     cluster_toml,

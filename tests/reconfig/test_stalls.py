@@ -14,7 +14,7 @@ import pytest
 
 from agent.cli import exits
 from agent.reconfig.validation import ConfigRejectedError
-from agent.runtime.result import Status
+from agent.runtime.request_status import Status
 from agent.services.pools.hooks import HookRunner
 from agent.services.pools.messages import HookResult, UpdateHook
 from agent.system.blocking import DiskRunner

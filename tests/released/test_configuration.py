@@ -109,5 +109,5 @@ def test_backup_opens_with_configuration_keys_and_history(state: Path, tmp_path:
 def test_arbiter_record_of_format_2_decodes_without_loss(commit: str) -> None:
     document = (HERE / commit / "arbiter-record.json").read_bytes()
     assert json.loads(document)["kagemusha"] == 2
-    record = documents.decode(document, HierarchyId("hierarchy"))
+    record, _ = documents.decode(document, HierarchyId("hierarchy"))
     assert missing(json.loads(documents.encode(record)), json.loads(document)) == []

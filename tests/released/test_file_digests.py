@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from agent.runtime.fingerprint import MAX_HASHED_BYTES
+from agent.runtime.comparison.file_facts import MAX_HASHED_BYTES
 from tests.released.checkout import PREVIOUS_RELEASE, ROOT, release_environment
 from tests.runtime.test_file_rules import OTHER_FILES, SERVER_FILES, SETTINGS
 

@@ -248,7 +248,7 @@ def test_released_arbiter_records_decode_without_loss(commit: str) -> None:
     found = asyncio.run(store.get(name))
     assert found is not None
     for document in (found[0], aws["s3"]["Body"].encode()):
-        assert missing(plain(decode(document, name)), aws["record"]) == []
+        assert missing(plain(decode(document, name)[0]), aws["record"]) == []
 
 
 READER = """

@@ -10,8 +10,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from agent.api.analysis.health import Evidence, with_health
+from agent.api.analysis.health import with_health
 from agent.api.analysis.service_state import INTERRUPTED, SERVING, service_state
+from agent.api.reports.evidence import Evidence
 from agent.config.toml.host_port import HostPort
 from agent.core.messages import BringInService, TakeOutOfService
 from agent.runtime.client_paths import monitor, probes, verified

@@ -15,11 +15,12 @@ from cryptography import x509
 
 from agent.runtime.comparison import differences, file_facts, file_rules
 from agent.runtime.comparison.file_facts import Detail, FileFacts, FileKind, read_facts
+from agent.runtime.comparison.file_rules import ABSENT
 from agent.runtime.comparison.history import read_files
 from agent.runtime.comparison.needs import Fingerprint
 from agent.runtime.comparison.scope import TREE, Scope
 from agent.runtime.essentials.code import CodeDigests, CodeTree
-from agent.runtime.fingerprint import ABSENT, HostFacts
+from agent.runtime.fingerprint import HostFacts
 from agent.services.config_files import disk, survey
 from recovery_kits.contract import Same
 from tests.support.capabilities import needs, program

@@ -6,12 +6,13 @@ import asyncio
 
 import pytest
 
+from agent.core.authority.arbiter_vote import ARBITER_SLOTS
 from agent.core.effects import StartAction
 from agent.core.enums import Action
 from agent.core.events import ActionFinished
 from agent.core.ids import ActionId, HierarchyId, Instant, Tag
 from agent.executor.actions import ActionRunner
-from agent.runtime.pacing import SLOTS, Pacer
+from agent.runtime.pacing import Pacer
 from recovery_kits.contract import Check
 from tests.support.fake_kit import FakeKit, returning
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, simulate
@@ -50,11 +51,11 @@ def test_paced_requests_start_in_rounds_even_if_they_hang(takes_s: float, round_
                 await asyncio.sleep(takes_s)
             return round(started_s / round_s)
 
-        requests = asyncio.gather(*(request() for _ in range(3 * SLOTS)))
+        requests = asyncio.gather(*(request() for _ in range(3 * ARBITER_SLOTS)))
         await asyncio.sleep(0.001)
         await pacer.wait_for_burst()
         assert round(cluster.now_s / round_s) == 3
-        assert sorted(await requests) == [0] * SLOTS + [1] * SLOTS + [2] * SLOTS
+        assert sorted(await requests) == [0] * ARBITER_SLOTS + [1] * ARBITER_SLOTS + [2] * ARBITER_SLOTS
 
     simulate(scenario)
 

@@ -24,6 +24,8 @@ from agent.core.ids import NodeId, Tag
 from agent.core.messages import BringInService
 from agent.executor.preflight import blocking_findings, check_timeout_s
 from agent.runtime import move_targets, readiness, readiness_schedule
+from agent.runtime.move_checks import MoveCause
+from agent.runtime.planned_moves import PlannedMove
 from recovery_kits.contract import Finding, Permission
 from recovery_kits.generic import GenericKit
 from tests.api.verdict_cases import with_standby
@@ -89,7 +91,8 @@ async def test_only_missing_access_rejects_target(tmp_path: Path, text: str, fin
         reason = "b is not ready to take over app: web: EC2 did not respond"
         assert await a.agent.context.check_target(NAME, PEER) == reason
         assert await b.agent.context.check_target(NAME, PEER) == reason
-        assert await b.agent.context.check_successors(ME) == reason
+        loss = PlannedMove(node=ME, obstacles=())
+        assert (await b.agent.context.moves.check(MoveCause.NODE_LOSS_PLAN, loss)).reason == reason
         assert await a.agent.context.check_target(NAME, ME) == ""
         assert await a.agent.context.check_target(NAME, NodeId("unknown")) == ""
         findings["b"] = [Finding("the volume is deleted with its instance", "retain it")]

@@ -32,7 +32,8 @@ from agent.runtime import readiness as module
 from agent.runtime import readiness_schedule, store_check
 from agent.runtime.agent import Agent
 from agent.runtime.comparison import needs
-from agent.runtime.fingerprint import ABSENT, HostFacts
+from agent.runtime.comparison.file_rules import ABSENT
+from agent.runtime.fingerprint import HostFacts
 from agent.runtime.readiness import StandbyCheck
 from agent.system.free_space import Space
 from recovery_kits.aws.dry_run import denied_changes

@@ -16,7 +16,8 @@ from agent.daemon import build_reloader, build_services
 from agent.i18n import in_english
 from agent.reconfig import apply
 from agent.reconfig.participant import CONFIGURATION, ConfigRequest
-from agent.runtime.result import REJECTION, RESULT, Rejection, Result, Status, join_lines, rejection_of
+from agent.runtime.request_status import Status
+from agent.runtime.result import REJECTION, RESULT, Rejection, Result, join_lines, rejection_of
 from tests.support.in_process_agent import make_agent
 from tests.support.messages import english
 from tests.support.waiting import on_loop

@@ -12,11 +12,11 @@ import pytest
 
 from agent.cli.guided.protect.engines import ENGINES, Server
 from agent.cli.guided.protect.move import Move
-from agent.services.hosts.record import move_journal_path
 from agent.services.hosts.removal import move_record_path
 from agent.services.unfinished_commands import UnfinishedCommands
 from agent.system.instance_lock import lock_directories
 from agent.system.operation_lock import Holder, hold_lock
+from agent.system.operation_record import move_journal_path
 from tests.released.checkout import recorded
 from tests.support.in_process_agent import ME, NAME
 from tests.support.in_process_pair import running_node, text

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from agent.core.enums import Action
 from agent.core.messages import Maintain, Maintenance
-from agent.core.policy.strays import describe_all
+from agent.core.policy.strays import find_all
 from tests.simulated.script import ScriptedResult
 from tests.simulated.violation import ViolationError
 from tests.simulation.directed import CANDIDATE, CLUSTER, GRANT_MS, OWNER, SERVICE, Scenario, Schedule
@@ -76,7 +76,7 @@ def standby_starts_script_at_boot() -> Scenario:
     scene.start_by_hand(CANDIDATE, RESOURCE.tag)
     scene.boot(CANDIDATE)
     scene.run(scene.boot_ms + GRANT_MS)
-    if not describe_all(scene.node(OWNER).context):
+    if not list(find_all(scene.node(OWNER).context)):
         raise ViolationError(f"(s2) the instance that started at boot on {CANDIDATE} is not reported")
     scene.power_off(OWNER)
     scene.boot(OWNER)

@@ -30,12 +30,12 @@ from agent.services.hosts import directories
 from agent.system import file_labels, leftovers, procfs, selinux_policy
 from agent.system.atomic_file import replace_file
 from recovery_kits.databases.server import make_directory
-from recovery_kits.filesystem.mounts import parse_mountinfo
 from recovery_kits.linux import selinux
 from recovery_kits.registry import kits
 from recovery_kits.testing import read_example
 from tests.kits.fakes import ScriptedRunner
 from tests.support.capabilities import MOUNTS, Requirement, needs
+from tests.support.mountinfo import parse_mountinfo
 
 LABELS = Requirement(
     "libselinux on a host that does not run SELinux",

@@ -40,7 +40,7 @@ from agent.api.reports import (
     Values,
 )
 from agent.api.reports.balancers import BALANCERS, PoolDetails, PoolReport
-from agent.api.reports.evidence import Evidence as Evidence  # noqa: PLC0414 (part of this interface)
+from agent.api.reports.evidence import Evidence
 from agent.i18n import texts
 from agent.pools.reports import PoolShown
 from agent.system.condition_view import ConditionView

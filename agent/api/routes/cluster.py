@@ -6,7 +6,6 @@ This module also implements the API's default request timeout.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable
 from contextlib import suppress
 from functools import partial
@@ -78,8 +77,6 @@ _HIERARCHY_SUBCOMMANDS = {
     STOP: "out-of-service",
     START: "in-service",
 }  # The equivalent subcommand for a whole hierarchy.
-
-_log = logging.getLogger(__name__)
 
 
 class DepartureBody(msgspec.Struct, forbid_unknown_fields=True):

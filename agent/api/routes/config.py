@@ -33,7 +33,8 @@ from agent.decoding import convert
 from agent.reconfig.apply import ConfigCoordinator, check_size
 from agent.reconfig.progress import ChangeResult, reasons_in
 from agent.reconfig.reload import Reloader
-from agent.runtime.result import Rejection, Result, Status
+from agent.runtime.request_status import Status
+from agent.runtime.result import Rejection, Result
 from agent.system.data_overrides import DATA_OVERRIDES
 
 BODY_TIMEOUT_S = 10.0  # the time that a client gets to send a configuration

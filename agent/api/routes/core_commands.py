@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
@@ -116,29 +115,6 @@ class CoreCommands:
             for name, reason in outages.items()
             if name not in pools
         )
-
-    # Release 0.6.0 had the following methods. New code names its cause in a call of `check`.
-
-    async def catch_up(self, *names: HierarchyId) -> None:
-        """Let the owner's latest settings follow to the standbys of hierarchies that are about to move."""
-        if (catch_up := self._context.moves.catch_up) is not None:
-            await asyncio.gather(*map(catch_up, names))
-
-    async def check_target(self, name: HierarchyId, node: NodeId) -> str:
-        """Return the reason not to move a running hierarchy to `node`, or "" if there is none."""
-        return (await self.check(MoveCause.NAMED_SWITCHOVER, PlannedMove(hierarchy=name, target=node))).reason
-
-    async def check_successors(self) -> str:
-        """Return the reasons not to move this node's hierarchies to their successors, or ""."""
-        return (await self.check(MoveCause.LEAVE, PlannedMove())).reason
-
-    async def check_stop(self, name: HierarchyId) -> str:
-        """Return the reason why the owner of a hierarchy could not stop it, or ""."""
-        return (await self.check(MoveCause.RESTART, PlannedMove(hierarchy=name))).reason
-
-    async def check_evacuation(self, node: NodeId) -> str:
-        """Return the reason why `node` could not move its hierarchies for maintenance, or ""."""
-        return (await self.check(MoveCause.MAINTENANCE_COMMAND, PlannedMove(node=node))).reason
 
 
 def answer_report(result: Result) -> AnswerReport:

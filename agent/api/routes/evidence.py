@@ -16,10 +16,11 @@ from typing import Protocol, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from agent.api.analysis.health import Evidence, active_balancers, compute_health
+from agent.api.analysis.health import active_balancers, compute_health
 from agent.api.analysis.verdict import with_verdicts
 from agent.api.reports import HealthReport, StatusReport, TaskView
 from agent.api.reports.balancers import PoolReport
+from agent.api.reports.evidence import Evidence
 from agent.api.routes.balancers import query_pools
 from agent.api.routes.core_commands import CoreCommands
 from agent.api.routes.kit_queries import source_mirrors

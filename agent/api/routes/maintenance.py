@@ -27,7 +27,6 @@ from agent.services.pools.coordinator import Coordinator
 from agent.services.pools.worker import PoolWorker
 
 MAX_DURATION_MS = 366 * 86_400_000
-DEFAULT_DURATION_MS = DEFAULT_MAINTENANCE_MS
 
 
 class MaintenanceBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -186,7 +185,7 @@ def _maintenance_record(
         hierarchy=HierarchyId(hierarchy) if hierarchy is not None else None,
         node=NodeId(node) if node is not None else None,
         since_ms=now_ms,
-        until_ms=0 if body.for_ms == 0 else now_ms + (body.for_ms or DEFAULT_DURATION_MS),
+        until_ms=0 if body.for_ms == 0 else now_ms + (body.for_ms or DEFAULT_MAINTENANCE_MS),
         why=shorten_reason(body.why),
         stops=body.stop,
         moves=body.move,

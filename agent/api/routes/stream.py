@@ -25,8 +25,9 @@ from starlette.requests import Request
 from starlette.responses import StreamingResponse
 from starlette.types import Message, Send
 
-from agent.api.analysis.health import Evidence, with_health
+from agent.api.analysis.health import with_health
 from agent.api.reports import StatusReport
+from agent.api.reports.evidence import Evidence
 from agent.api.routes.backend import Backend
 from agent.api.transport.responses import MAX_EVENT_ID, HttpError
 from agent.api.views.output import reveal_evidence

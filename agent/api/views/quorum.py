@@ -29,7 +29,6 @@ from agent.core.policy.vote_count import (
     count_votes,
     quorum_loss,
 )
-from agent.i18n import in_english
 from agent.services.name_collision import NameCollisionDetector
 
 
@@ -69,11 +68,6 @@ def authority_view(node: Node, name: HierarchyId, at: Instant) -> AuthorityView 
 def is_hold_committed(node: Node, name: HierarchyId) -> bool:
     """Return whether a majority of the voters, or with quorum "none" every node, has stored a stop."""
     return vote_count.is_hold_committed(node.context, name)
-
-
-def votes_warning(count: VoteCount, me: NodeId, *, is_pinned: bool = False, is_owner: bool = True) -> str:
-    """Return the warning of `describe_votes` in English, or "" if there is none."""
-    return in_english(describe_votes(count, me, is_pinned=is_pinned, is_owner=is_owner) or "")
 
 
 def describe_votes(count: VoteCount, me: NodeId, *, is_pinned: bool, is_owner: bool) -> Phrase | None:

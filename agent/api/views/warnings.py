@@ -24,10 +24,9 @@ from agent.core.policy import strays
 from agent.core.policy.conditions import may_be_clone
 from agent.core.policy.vote_count import count_votes
 from agent.i18n import in_english
-from agent.reconfig.rejected_file import CONFIG_FILE, KEY_FILE
 from agent.reconfig.reload import Reloader
 from agent.system.clock import boottime_ms
-from agent.system.condition_view import ConditionView
+from agent.system.condition_view import CONFIG_FILE, KEY_FILE, ConditionView
 
 
 def status_conditions(

@@ -5,13 +5,11 @@ from __future__ import annotations
 import time
 
 from agent.api.analysis.event_filter import HistoryQuery
+from agent.api.analysis.goals import Goal, Observation, describe_failure, is_making_progress
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.api.reports import EventView, HierarchyView
 from agent.api.reports.history import HistoryReport
-from agent.cli.common.goals import Goal
-from agent.cli.common.polling import Observation
-from agent.cli.ui.status import describe_failure, is_making_progress
 
 QUERY_INTERVAL_S = 0.5  # A move that is faster than this causes no query.
 

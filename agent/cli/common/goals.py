@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 
 from agent.api.analysis.goals import (
+    ACTION_LABELS,
     Goal,
+    Observation,
+    describe_failure,
     describe_stop_failure,
-    in_service_on,
     ineligibility,
-    out_of_service,
+    is_making_progress,
     phase_on,
-    stopped_everywhere,
 )
 from agent.api.analysis.lookup import find_hierarchy
 from agent.api.analysis.verdict import (
@@ -23,19 +23,9 @@ from agent.api.analysis.verdict import (
 from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView, StatusReport
 from agent.cli.common.overtime import OvertimeWarnings
-from agent.cli.common.polling import Observation, Waiter, WaitResult
-from agent.cli.ui.status import ACTION_LABELS, describe_actions, describe_failure, is_making_progress
+from agent.cli.common.polling import Waiter, WaitResult
+from agent.cli.ui.status import describe_actions
 from agent.system.condition_view import is_timely_stop
-
-# The commands import these from here.
-__all__ = [
-    "Goal",
-    "describe_stop_failure",
-    "in_service_on",
-    "out_of_service",
-    "phase_on",
-    "stopped_everywhere",
-]
 
 
 def recovered(tag: str) -> Goal:
@@ -115,15 +105,6 @@ def await_hierarchy(waiter: Waiter, client: AgentClient, name: str, goal: Goal) 
 
     result, _ = waiter.until(client.status, evaluate)
     return result
-
-
-def wait(
-    client: AgentClient, name: str, goal: Goal, *, timeout_s: float | None, on_progress: Callable[[str], None]
-) -> WaitResult:
-    """Call `await_hierarchy` with the arguments of releases up to 0.3.0."""
-    return await_hierarchy(
-        Waiter(timeout_s=timeout_s, interrupt_hint="", on_progress=on_progress), client, name, goal
-    )
 
 
 def _describe_delay(hierarchy: HierarchyView, seen_from: str) -> str:

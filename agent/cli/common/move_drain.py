@@ -5,13 +5,12 @@ from __future__ import annotations
 import time
 
 from agent.api.analysis.event_filter import HistoryQuery
+from agent.api.analysis.goals import Goal, Observation
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.api.reports import HierarchyView
 from agent.api.reports.balancers import BALANCERS
 from agent.cli.common.aborts import events_since
-from agent.cli.common.goals import Goal
-from agent.cli.common.polling import Observation
 from agent.cli.ui.terminal import print_error
 
 

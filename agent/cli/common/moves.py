@@ -2,6 +2,15 @@
 
 from __future__ import annotations
 
+from agent.api.analysis.goals import (
+    Goal,
+    Observation,
+    describe_failure,
+    describe_stop_failure,
+    in_service_on,
+    is_making_progress,
+    phase_on,
+)
 from agent.api.analysis.lookup import find_hierarchy
 from agent.api.analysis.service_state import (
     failed_on,
@@ -9,9 +18,6 @@ from agent.api.analysis.service_state import (
 from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView, StatusReport
 from agent.cli.common.aborts import AbortWatcher
-from agent.cli.common.goals import Goal, describe_stop_failure, in_service_on, phase_on
-from agent.cli.common.polling import Observation
-from agent.cli.ui.status import describe_failure, is_making_progress
 
 
 class MoveWatcher:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 
+from agent.api.analysis.goals import is_making_progress
 from agent.api.analysis.lookup import find_hierarchy
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.api.reports import StatusReport
-from agent.cli.ui.status import is_making_progress
 from agent.cli.ui.terminal import ProgressLine, print_error
 
 PEER_INTERVAL_S = 10.0  # The conditions of other nodes cost a request to each of them.

@@ -18,8 +18,6 @@ from agent.api.reports import MoveReport
 from agent.cli import exits
 from agent.cli.ui.terminal import ProgressLine
 
-__all__ = ["IDLE_TIMEOUT_S", "Observation"]  # The commands import these from here.
-
 POLL_INTERVAL_S = 0.1
 PAUSE_FACTOR, MAX_PAUSE_S = 5, 5.0  # The backoff after a poll, relative to its duration and at most.
 NO_RESPONSE = (Unreachable, AgentTimeoutError)  # The errors of an agent that may only be restarting.

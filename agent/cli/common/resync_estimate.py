@@ -11,9 +11,10 @@ from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.aws import AwsError, AwsSession
 from agent.cli.ui.sentences import Sentence
-from agent.cli.ui.units import format_bytes, format_estimate
+from agent.cli.ui.units import format_estimate
 from agent.core.phrases import Text, message
 from agent.system.manual import page
+from agent.system.sizes import format_bytes
 from recovery_kits.linux.disks import ebs_volume_id
 
 GP3_BYTES_PER_S = 125 << 20  # The default throughput of a gp3 volume.

@@ -4,16 +4,12 @@ from __future__ import annotations
 
 from agent.api.analysis.lookup import find_hierarchy
 from agent.api.analysis.standby import (
-    describe_unready,
-    is_ready_for_trial,
     ranked_standbys,
     select_standby,
     standbys_of,
 )
 from agent.api.client import AgentClient
 from agent.api.reports import StandbyView, StatusReport
-
-__all__ = ["describe_unready", "is_ready_for_trial", "ranked_standbys"]  # Released under this path.
 
 
 def best_standby(status: StatusReport, name: str) -> str | None:

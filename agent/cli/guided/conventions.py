@@ -23,7 +23,6 @@ from agent.config.toml.positions import quoted, show_key
 from recovery_kits.contract import Permission
 
 COMM_PATH = "main"
-SECOND_PATH = aws_setup.SECOND_PATH
 WATCHDOG_DEVICE = Path("/dev/watchdog")
 # The watchdog resets a host that stalls for about `dead_after`, and a busy host can stall for seconds.
 DEFAULT_PRESET = "conservative"
@@ -140,7 +139,7 @@ def render_config(cluster: NewCluster) -> str:
         lines += [
             "",
             "# Other interfaces, which also carry heartbeats. A virtual IP stays on those of the first path.",
-            f"[comm_path.{SECOND_PATH}]",
+            f"[comm_path.{aws_setup.SECOND_PATH}]",
             "priority = 2",
             *(f'{show_key((name,))} = "{address}"' for name, address in hosts),
         ]

@@ -35,5 +35,4 @@ def run(program: str, *arguments: str) -> str:
 systemctl = step_errors()(system.systemctl)
 show_unit = step_errors()(system.show_unit)
 is_running = step_errors()(system.is_running)
-starts_at_boot = step_errors()(system.starts_at_boot)
 disable = step_errors()(system.disable)

@@ -19,20 +19,14 @@ from pathlib import Path
 from agent.cli import exits
 from agent.cli.common.config_file import load_file
 from agent.cli.guided import inviter, redo, second_path, units
-from agent.cli.guided.conventions import (
-    SECOND_PATH,
-    NewCluster,
-    recorded_recipients,
-    recorded_vip,
-    render_config,
-)
+from agent.cli.guided.conventions import NewCluster, recorded_recipients, recorded_vip, render_config
 from agent.cli.guided.init_discovery import describe_cluster
 from agent.cli.guided.steps import Outcome, Step, StepError, run_plan
 from agent.cli.setup import unshared_key
 from agent.cli.setup.firewall_advice import find_firewall_advice, warn_about_firewall
 from agent.cli.ui.terminal import print_json_line, print_line
 from agent.comm import keys
-from agent.config.aws_setup import setup_command
+from agent.config.aws_setup import SECOND_PATH, setup_command
 from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.config.local_node import local_node

@@ -41,7 +41,7 @@ from agent.cli.setup.invite import RETRY_INTERVAL_S, describe_error, request_hos
 from agent.cli.setup.join_protocol import Invitation
 from agent.comm.keys import KeyFileError
 from agent.config.errors import ConfigError
-from agent.config.load import parse
+from agent.config.load import parse, read_text
 from agent.config.model import Config
 from agent.core.enums import PeerStanding
 from agent.core.protocol_version import OLDEST_SUPPORTED_VERSION
@@ -165,7 +165,7 @@ def _rename(config: Config, node: str, name: str, options: Namespace) -> str:
             units.systemctl("stop", units.AGENT_UNIT)
         try:
             with lock_directories((options.state_dir,)):
-                if config.source.read_text() != config.text:  # The operator has just changed it.
+                if read_text(config.source) != config.text:  # The operator has just changed it.
                     return node
                 replace_file(config.source, text.encode())
         finally:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from agent.cli.guided.conventions import SECOND_PATH, is_on_aws
+from agent.cli.guided.conventions import is_on_aws
 from agent.cli.guided.steps import StepError
+from agent.config.aws_setup import SECOND_PATH
 from agent.config.model import Config
 from agent.doctor.contract import DoctorOutcome, FactUnavailableError
 from agent.doctor.host_network import read_host_network

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec import structs
 
+from agent.api.analysis.goals import Observation
 from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport
 from agent.api.reports.balancers import (
@@ -18,7 +19,7 @@ from agent.api.reports.balancers import (
 )
 from agent.cli import exits
 from agent.cli.common.drain import describe_drain
-from agent.cli.common.polling import Observation, Waiter
+from agent.cli.common.polling import Waiter
 from agent.cli.operate.cache import describe_cache
 from agent.cli.operate.pools import format_in_flight, format_weight
 from agent.cli.operate.pools import managed_pools_page as instances_page

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from agent.api.analysis.drill_maintenance import maintenance_conflict
 from agent.api.analysis.event_filter import MAX_LIMIT, HistoryQuery
+from agent.api.analysis.goals import Goal, Observation
 from agent.api.analysis.timeline import with_stop_steps
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
@@ -37,10 +38,10 @@ from agent.api.reports import (
 )
 from agent.api.reports.drills import DRILL_HOLD_MS
 from agent.cli import exits
-from agent.cli.common.goals import Goal, await_hierarchy, observe
+from agent.cli.common.goals import await_hierarchy, observe
 from agent.cli.common.kills import KillReporter
 from agent.cli.common.moves import MoveWatcher
-from agent.cli.common.polling import Observation, Waiter
+from agent.cli.common.polling import Waiter
 from agent.cli.common.standby import choose_standby
 from agent.cli.operate.outage_probe import CONNECT_TIMEOUT_S, OutageProbe
 from agent.cli.operate.plan import plan_page

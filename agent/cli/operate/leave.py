@@ -12,17 +12,18 @@ import os
 from argparse import Namespace
 from dataclasses import replace
 
+from agent.api.analysis.goals import Goal, Observation, in_service_on, is_making_progress
 from agent.api.analysis.verdict import verdict_headline
 from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView, MoveReport, StatusReport
 from agent.cli import exits
 from agent.cli.common import bystanders
-from agent.cli.common.goals import Goal, in_service_on, observe
+from agent.cli.common.goals import observe
 from agent.cli.common.kills import KillReporter
 from agent.cli.common.moves import MoveWatcher
 from agent.cli.common.overtime import OvertimeWarnings
-from agent.cli.common.polling import Observation, Waiter, WaitResult, all_of
-from agent.cli.ui.status import describe_actions, is_making_progress
+from agent.cli.common.polling import Waiter, WaitResult, all_of
+from agent.cli.ui.status import describe_actions
 from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.system import sd_notify
 

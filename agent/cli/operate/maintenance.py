@@ -9,22 +9,18 @@ from argparse import Namespace
 from dataclasses import replace
 from functools import partial
 
+from agent.api.analysis.goals import Goal, Observation, phase_on, stopped_everywhere
 from agent.api.analysis.lookup import find_hierarchy
 from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView, MoveReport, StatusReport
 from agent.cli import exits
 from agent.cli.common import bystanders
 from agent.cli.common.drain import describe_pending_instances
-from agent.cli.common.goals import (
-    Goal,
-    observe,
-    phase_on,
-    stopped_everywhere,
-)
+from agent.cli.common.goals import observe
 from agent.cli.common.kills import KillReporter
 from agent.cli.common.moves import MoveWatcher
 from agent.cli.common.overtime import OvertimeWarnings
-from agent.cli.common.polling import Observation, Waiter, WaitResult, all_of, pending
+from agent.cli.common.polling import Waiter, WaitResult, all_of, pending
 from agent.cli.ui.terminal import describe_refusal, print_error, print_json, print_line
 from agent.pools.reports import PoolShown
 

@@ -12,14 +12,12 @@ import sys
 from argparse import Namespace
 from collections.abc import Iterator
 
+from agent.api.analysis.goals import in_service_on
 from agent.api.analysis.replicas import describe_data_age, mismatched_filesystem, replica_set
 from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport, MoveReport
 from agent.api.reports.mirrors import JobDetails, MirrorReport
 from agent.cli import exits
-from agent.cli.common.goals import (
-    in_service_on,
-)
 from agent.cli.operate.mirror import print_mirror_response
 from agent.cli.operate.mirror_jobs import await_job
 from agent.cli.operate.mirror_new_disks import NEW_VOLUME_NOTE, erase_unrecognised, unrecognised_disks

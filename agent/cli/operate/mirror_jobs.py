@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from argparse import Namespace
 
+from agent.api.analysis.goals import Observation
 from agent.api.client import AgentClient
 from agent.api.reports.mirrors import MirrorReport
-from agent.cli.common.polling import Observation, Waiter, WaitResult
+from agent.cli.common.polling import Waiter, WaitResult
 
 POLL_INTERVAL_S = 0.3
 

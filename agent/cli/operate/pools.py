@@ -9,12 +9,13 @@ import time
 from argparse import Namespace
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
+from agent.api.analysis.goals import Observation
 from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport
 from agent.api.reports.balancers import PoolMemberView
 from agent.cli import exits
 from agent.cli.common.drain import describe_drain
-from agent.cli.common.polling import Observation, Waiter
+from agent.cli.common.polling import Waiter
 from agent.cli.ui.pool_warnings import NO_COORDINATOR
 from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
 from agent.cli.ui.terminal import print_json, print_response

@@ -12,6 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
+from agent.api.analysis.goals import Goal, Observation, in_service_on, out_of_service
 from agent.api.analysis.lookup import (
     find_hierarchy,
     hierarchy_command,
@@ -26,18 +27,11 @@ from agent.api.reports import AnswerReport, HierarchyView, MoveReport, StatusRep
 from agent.api.reports.commands import SwitchoverReport
 from agent.cli import exits
 from agent.cli.common import bystanders
-from agent.cli.common.goals import (
-    Goal,
-    await_hierarchy,
-    in_service_on,
-    out_of_service,
-    recovered,
-    resource_stopped,
-)
+from agent.cli.common.goals import await_hierarchy, recovered, resource_stopped
 from agent.cli.common.kills import KillReporter
 from agent.cli.common.move_drain import DrainReporter
 from agent.cli.common.moves import MoveWatcher
-from agent.cli.common.polling import Observation, Waiter, WaitResult
+from agent.cli.common.polling import Waiter, WaitResult
 from agent.cli.operate import service_all
 from agent.cli.ui.terminal import describe_refusal, print_error, print_json, print_line
 

@@ -9,6 +9,14 @@ from argparse import Namespace
 from collections.abc import Sequence
 from functools import partial
 
+from agent.api.analysis.goals import (
+    Goal,
+    Observation,
+    describe_failure,
+    describe_stop_failure,
+    in_service_on,
+    phase_on,
+)
 from agent.api.analysis.lookup import (
     RUNNING_STATES,
     hierarchy_of_resource,
@@ -19,15 +27,7 @@ from agent.api.analysis.lookup import (
 from agent.api.analysis.verdict import verdict_headline
 from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView, StatusReport
-from agent.cli.common.goals import (
-    Goal,
-    describe_stop_failure,
-    in_service_on,
-    phase_on,
-)
-from agent.cli.common.polling import Observation
 from agent.cli.operate.service import Step, not_running_hint, note_shared_name, refuse, run_steps
-from agent.cli.ui.status import describe_failure
 
 
 def restart(options: Namespace) -> int:

@@ -9,8 +9,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
+from agent.api.analysis.goals import Observation
 from agent.aws import AwsError, AwsSession
-from agent.cli.common.polling import Observation, Waiter
+from agent.cli.common.polling import Waiter
 from agent.cli.operate.snapshot_catalogue import Catalogue, read_catalogue
 from agent.cli.operate.snapshot_retention import COPY_OF, HOLD, TESTED, Snapshot
 from agent.cli.operate.snapshot_volumes import Ec2Snapshots, SnapshotError, open_session

@@ -22,7 +22,8 @@ from agent.cli.operate.snapshot_retention import (
     plan_retention,
 )
 from agent.cli.operate.snapshot_volumes import Ec2Snapshots
-from agent.config.tables import DAY_MS, BackupTable
+from agent.config.tables import BackupTable
+from agent.config.toml.durations import DAY_MS
 from agent.services.backups import Step, next_test_from
 from agent.system.backup_view import Backup, KeepReason
 

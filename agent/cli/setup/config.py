@@ -13,6 +13,7 @@ from pathlib import Path
 
 import msgspec
 
+from agent.api.analysis.goals import Observation
 from agent.api.analysis.lookup import find_hierarchy, unknown_name_message
 from agent.api.client import AgentClient
 from agent.api.errors import AgentTimeoutError, ApiError, Unreachable
@@ -20,7 +21,7 @@ from agent.api.reports import ChangeReport, ConfigReport, VersionView
 from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.cli import exits
 from agent.cli.common.kills import KillReporter
-from agent.cli.common.polling import NO_RESPONSE, Observation, Waiter
+from agent.cli.common.polling import NO_RESPONSE, Waiter
 from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line, print_response
 from agent.system.data_overrides import DATA_OVERRIDES, DETACH_DATA
 from agent.system.text import sanitize

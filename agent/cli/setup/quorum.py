@@ -5,10 +5,11 @@ from __future__ import annotations
 import sys
 from argparse import Namespace
 
+from agent.api.analysis.goals import Observation
 from agent.api.client import AgentClient
 from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.cli import exits
-from agent.cli.common.polling import NO_RESPONSE, Observation, Waiter
+from agent.cli.common.polling import NO_RESPONSE, Waiter
 from agent.cli.ui.terminal import confirm_by_typing, print_error, print_line, print_response
 from agent.system.text import sanitize
 

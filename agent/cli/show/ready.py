@@ -7,12 +7,13 @@ from argparse import Namespace
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
+from agent.api.analysis.goals import Observation
 from agent.api.analysis.lookup import require_hierarchy
 from agent.api.client import AgentClient
 from agent.api.reports import ReadyView, ShortfallView, StandbyView
 from agent.api.reports.mirrors import MirrorReport
 from agent.cli import exits
-from agent.cli.common.polling import Observation, Waiter
+from agent.cli.common.polling import Waiter
 from agent.cli.ui.screen import Cell, Page, Row, Screen
 from agent.cli.ui.terminal import erase_progress_line, print_error, print_json, print_line
 from agent.cli.ui.units import format_resync_progress

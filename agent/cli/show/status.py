@@ -16,7 +16,6 @@ from agent.api.analysis.health import (
     HEALTHY,
     STATES,
     UNKNOWN,
-    Evidence,
     add_health,
     problem_sentence,
     with_health,
@@ -26,6 +25,7 @@ from agent.api.analysis.verdict import verdict_sentence
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.api.reports import EventView, HierarchyView, StatusReport, TimelineReport, WholeStatus
+from agent.api.reports.evidence import Evidence
 from agent.api.reports.mirrors import MirrorReport
 from agent.cli import exits
 from agent.cli.show.events import events_page

@@ -30,7 +30,6 @@ from agent.cli.common.archive import pack
 from agent.cli.show.redaction import make_redactor, redact_file
 from agent.cli.show.withheld_output import choose_withheld, find_log_start, withhold_output
 from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line
-from agent.cli.ui.units import format_bytes
 from agent.config.load import MAX_BYTES
 from agent.reconfig.active import SavedConfigDamagedError, read_saved_config
 from agent.storage.journal import FILE_BYTES, MAX_FILES
@@ -40,6 +39,7 @@ from agent.system.atomic_file import create_file
 from agent.system.blocking import BlockingRunner, shielded
 from agent.system.child import Child
 from agent.system.programs import KAGE_COMMAND
+from agent.system.sizes import format_bytes
 from agent.system.spawner import Lane, spawn
 from agent.system.text import one_line
 

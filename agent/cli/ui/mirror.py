@@ -9,8 +9,9 @@ from agent.api.analysis.replicas import LONG_STALL_MS
 from agent.api.reports.mirrors import LegDetails, MirrorOnNode, MirrorReport
 from agent.cli.ui.screen import Cell, Grid, Page, Row
 from agent.cli.ui.status import UNKNOWN_STYLE
-from agent.cli.ui.units import format_bytes, format_resync_progress
+from agent.cli.ui.units import format_resync_progress
 from agent.core.durations import format_seconds
+from agent.system.sizes import format_bytes
 
 STATE_STYLES = {"in-sync": "green", "ok": "green", "copying": "cyan", "": "dim"}
 REPLICATION_CELLS = {  # The replication states in which the source's own state of the leg would mislead.

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from agent.api.analysis.health import Evidence
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.api.reports import StatusReport
+from agent.api.reports.evidence import Evidence
 from agent.pools.reports import PoolShown
 
 NO_COORDINATOR = (

@@ -8,7 +8,7 @@ from enum import IntEnum, auto
 
 from msgspec.structs import replace
 
-from agent.api.analysis.goals import ACTION_LABELS, describe_failure, is_making_progress
+from agent.api.analysis.goals import ACTION_LABELS
 from agent.api.analysis.health import further_advice
 from agent.api.analysis.lookup import displayed_warnings, is_in_service
 from agent.api.analysis.verdict import (
@@ -36,8 +36,6 @@ from agent.cli.ui.space import space_table, space_warnings
 from agent.cli.ui.units import format_resync_progress
 from agent.i18n import texts
 from agent.pools.reports import PoolShown
-
-__all__ = ["ACTION_LABELS", "describe_failure", "is_making_progress"]  # The commands import these from here.
 
 STATE_STYLES = {"ISP": "green", "ISU": "yellow", "OSU": "dim", "OSF": "bold red"}
 # Styles by the tone of a hierarchy's verdict; other tones are yellow.

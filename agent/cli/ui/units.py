@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from agent.api.reports.mirrors import LegDetails
 from agent.core.durations import format_seconds
-from agent.system.sizes import format_bytes as format_bytes  # noqa: PLC0414 (part of this interface)
+from agent.system.sizes import format_bytes
 
 MIN_ESTIMATE_S = 0.1  # A shorter duration would be rounded to "0.0 s".
 

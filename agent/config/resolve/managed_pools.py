@@ -19,7 +19,8 @@ from agent.config.resolve.pool_references import is_managed
 from agent.config.resolve.resources import Kits, read_resource
 from agent.config.resolve.start_order import check_names
 from agent.config.schema.balancer_pools import PoolTable
-from agent.config.tables import DAY_MS, Port
+from agent.config.tables import Port
+from agent.config.toml.durations import DAY_MS
 from agent.config.toml.host_port import HostPort
 from agent.config.toml.positions import KeyPath
 from agent.config.toml.reader import Table, parameters_of, read_key, read_known, reject_unknown, subtables

@@ -21,7 +21,8 @@ from agent.config.errors import BadParameter
 from agent.config.schema.cache_paths import CachePath, check_cache_paths
 from agent.config.schema.request_classes import RequestClass
 from agent.config.schema.rules import HostName, Rule
-from agent.config.tables import DAY_MS, Name
+from agent.config.tables import Name
+from agent.config.toml.durations import DAY_MS
 from agent.config.toml.host_port import HostPort, parse_host_port
 from agent.config.toml.time_window import parse_hours
 from agent.config.toml.typed import VPC_PATTERN

@@ -9,7 +9,8 @@ from typing import Annotated
 from msgspec import Meta
 
 from agent.config.errors import BadParameter
-from agent.config.tables import DAY_MS, Name
+from agent.config.tables import Name
+from agent.config.toml.durations import DAY_MS
 from agent.config.toml.reader import Table, read, read_key, subtables
 from agent.config.toml.time_window import Hours, parse_hours
 from agent.config.toml.values import Problems, convert, did_you_mean, show

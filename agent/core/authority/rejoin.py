@@ -25,7 +25,6 @@ from agent.core.authority.state import RejoinState
 from agent.core.effects import Effect, Kind, Severity, notify
 from agent.core.force_command import command_for
 from agent.core.ids import Instant, NodeId, later
-from agent.core.ineligibility import describe
 from agent.core.messages import VoteRecord
 from agent.core.phrases import Phrase, Text, message
 
@@ -53,11 +52,6 @@ def ineligibility(shared: ElectionContext, elections: Iterable[Election]) -> Phr
         voters: list[Text] = [message("unfit-arbiter") if voter == ARBITER else voter for voter in awaited]
         return message("unfit-rejoining", voters=voters)
     return message("unfit-replacement") if _is_replacement(shared) else None
-
-
-def ineligibility_reason(shared: ElectionContext, elections: Iterable[Election]) -> str:
-    """Return the English text of `ineligibility`, or "" if there is no reason."""
-    return describe(ineligibility(shared, elections))
 
 
 def advance(shared: ElectionContext, elections: Iterable[Election], at: Instant) -> list[Effect]:

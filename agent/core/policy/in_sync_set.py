@@ -94,11 +94,6 @@ def _are_grants_overdue(context: NodeContext, name: HierarchyId, at: Instant) ->
     return remaining_ms < min(grant_ms // 2, grant_ms - 2 * interval_ms)
 
 
-def tick(context: NodeContext, at: Instant) -> list[Effect]:
-    """Apply `expire_grace` to every hierarchy."""
-    return [effect for name in context.machines for effect in expire_grace(context, name, at)]
-
-
 def expire_grace(context: NodeContext, name: HierarchyId, at: Instant) -> list[Effect]:
     """Raise an alarm on the owner for each replica that is not back in sync after its grace period."""
     machine, effects = context.machines[name], list[Effect]()

@@ -23,7 +23,6 @@ from dataclasses import replace
 from agent.core.context import NodeContext
 from agent.core.effects import AskArbiter, Effect, Kind, Severity, notify
 from agent.core.ids import HierarchyId, Instant, NodeId
-from agent.core.ineligibility import describe
 from agent.core.legacy_text import is_growth_reason
 from agent.core.messages import Maintenance
 from agent.core.phrases import Phrase, message
@@ -50,11 +49,6 @@ def ineligibility(context: NodeContext, name: HierarchyId) -> Phrase | None:
     if node_record(context.state, me) is None or (register.owner or register.previous) == me:
         return None
     return None if context.machines[name].state.handover else message("unfit-maintenance", node=me)
-
-
-def ineligibility_reason(context: NodeContext, name: HierarchyId) -> str:
-    """Return the English text of `ineligibility`, or "" if there is no reason."""
-    return describe(ineligibility(context, name))
 
 
 def keeps_stopped(state: NodeState, name: HierarchyId) -> bool:

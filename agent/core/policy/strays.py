@@ -170,11 +170,6 @@ def is_unswept(machine: HierarchyMachine) -> bool:
     )
 
 
-def describe_all(context: NodeContext) -> list[Phrase]:
-    """Return a message for each stray on this node or on a live peer."""
-    return [text for _, _, _, text in find_all(context)]
-
-
 def find_all(context: NodeContext) -> Iterator[tuple[NodeId, HierarchyId, Tag, Phrase]]:
     """Yield the node, hierarchy, tag and message of each stray on this node or on a live peer."""
     for name, machine in context.machines.items():

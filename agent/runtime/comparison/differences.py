@@ -25,7 +25,7 @@ from agent.runtime.comparison.directions import (
     describe_copy,
     describe_undo,
 )
-from agent.runtime.comparison.file_rules import CONTENTS, VALID_UNTIL
+from agent.runtime.comparison.file_rules import ABSENT, CONTENTS, VALID_UNTIL
 from agent.runtime.comparison.history import FileHistory
 from agent.runtime.comparison.needs import (
     COMPARE,
@@ -39,7 +39,7 @@ from agent.runtime.comparison.scope import is_distributed, is_named_like_setting
 from agent.runtime.comparison.spares import Copies
 from agent.runtime.comparison.upgrades import Upgrades
 from agent.runtime.comparison.versions import Change
-from agent.runtime.fingerprint import ABSENT, KINDS, HostFacts, differing_paths
+from agent.runtime.fingerprint import KINDS, HostFacts, differing_paths
 from agent.system.readiness_checks import CheckId
 from agent.system.text import shell_word
 from recovery_kits.contract import Finding, Part

@@ -31,8 +31,9 @@ from agent.services.hosts.messages import (
     StartPlan,
     Survey,
 )
-from agent.services.hosts.record import load_record, move_journal_path, save_record
+from agent.services.hosts.record import load_record, save_record
 from agent.system.devices import list_devices
+from agent.system.operation_record import move_journal_path
 from recovery_kits.systemd import guard
 from recovery_kits.systemd.listening import inspect_coverage
 from recovery_kits.systemd.unit import QUERY_ERRORS

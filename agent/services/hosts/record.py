@@ -10,7 +10,6 @@ from agent.services.hosts.messages import HostError, HostRecord
 from agent.system import leftovers
 from agent.system.atomic_file import replace_file
 from agent.system.documents import DamagedDocumentError, read_document
-from agent.system.operation_record import move_journal_path as move_journal_path  # noqa: PLC0414
 from agent.system.stores import StoreKind
 
 

@@ -15,8 +15,7 @@ from collections.abc import Collection, Iterator
 
 from recovery_kits.contract import CommandFailed, Finding, Tools
 from recovery_kits.haproxy.forwarding.nftables import PROGRAM
-from recovery_kits.linux.ruleset import Packet as Packet  # noqa: PLC0414 (0.5.0 defined it here)
-from recovery_kits.linux.ruleset import parse_tables, trace
+from recovery_kits.linux.ruleset import Packet, parse_tables, trace
 from recovery_kits.sdk.output import MAX_LISTING_BYTES, IncompleteOutputError, read_output
 
 _FOREIGN_TABLE = re.compile(r"(?:ip|inet) (?!kagemusha-)")

@@ -12,7 +12,8 @@ from agent.config.schema.balancer_pools import Pool
 from agent.config.toml.host_port import HostPort
 from agent.pools.gateways import TUNNEL_PORT
 from recovery_kits.contract import Finding, Tools
-from recovery_kits.haproxy.forwarding.firewall import Packet, missing_rule_findings
+from recovery_kits.haproxy.forwarding.firewall import missing_rule_findings
+from recovery_kits.linux.ruleset import Packet
 
 _MAX_TRACED = 20  # The number of backends whose packets are traced through the firewall.
 _MAX_NAMED = 5

@@ -28,15 +28,14 @@ from typing import TypeVar
 from agent.system.blocking import BlockingRunner
 from recovery_kits.linux.exhaustion import list_matching
 from recovery_kits.mirror.nbd import genetlink
-from recovery_kits.mirror.nbd.genetlink import Message, attribute, attributes, nested, u32, u64
+from recovery_kits.mirror.nbd.genetlink import Message, attribute, nested, u32, u64
 from recovery_kits.mirror.nbd.protocol import Flag, NbdError
 
 _FAMILY, _EVENTS = "nbd", "nbd_mc_group"
-_CONNECT, _DISCONNECT, _RECONFIGURE, _LINK_DEAD, _STATUS = 1, 2, 3, 4, 5
+_CONNECT, _DISCONNECT, _RECONFIGURE, _LINK_DEAD = 1, 2, 3, 4
 _INDEX, _SIZE_BYTES, _BLOCK_SIZE_BYTES, _TIMEOUT_S, _SERVER_FLAGS = 1, 2, 3, 4, 5
-_SOCKETS, _DEAD_TIMEOUT_S, _DEVICES, _IDENTIFIER = 7, 8, 9, 10
+_SOCKETS, _DEAD_TIMEOUT_S, _IDENTIFIER = 7, 8, 10
 _SOCKET, _SOCKET_FD = 1, 1
-_DEVICE_INDEX, _DEVICE_CONNECTED = 1, 2
 _USED_FLAGS = Flag.HAS_FLAGS | Flag.READ_ONLY | Flag.FLUSH | Flag.FUA
 _TIMEVAL_BYTES = 16
 _BLOCK_DEVICES = Path("/sys/block")
@@ -131,18 +130,6 @@ async def disconnect(index: int, *, timeout_s: float = 30.0) -> None:
     """
     subject = f"nbd{index}: disconnect"
     await _run_in_thread(timeout_s, subject, lambda: _send_command(_DISCONNECT, u32(_INDEX, index)))
-
-
-async def is_connected(index: int, *, timeout_s: float = 10.0) -> bool | None:
-    """Return whether an NBD device is configured or held open, or None if the device does not exist.
-
-    A configured device counts as connected even if its socket is dead.
-    """
-    subject = f"nbd{index}: status"
-    (reply,) = await _run_in_thread(timeout_s, subject, lambda: _send_command(_STATUS, u32(_INDEX, index)))
-    for _, device in attributes(reply.attributes.get(_DEVICES, b"")):
-        return dict(attributes(device))[_DEVICE_CONNECTED] != b"\0"
-    return None
 
 
 def find(identifier: str) -> int | None:

@@ -6,9 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from agent.api.analysis.cause_text import cause_sentence, statement_text
-from agent.api.analysis.health import Evidence
 from agent.api.analysis.verdict import advice_text
 from agent.api.reports import Advice, ResourceOnNode, StatusReport
+from agent.api.reports.evidence import Evidence
 from agent.cli.ui.status import MAX_WORDS
 from agent.i18n import LANGUAGES
 from agent.system import causes

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.api.analysis.cause_text import cause_sentence, statement_text
-from agent.api.analysis.health import Evidence, with_health
+from agent.api.analysis.health import with_health
 from agent.api.analysis.verdict import advice_text
 from agent.api.reports import (
     ArbiterView,
@@ -25,6 +25,7 @@ from agent.api.reports import (
     StatusReport,
     WaitView,
 )
+from agent.api.reports.evidence import Evidence
 from agent.cli.ui.screen import render_plain
 from agent.cli.ui.status import MAX_WORDS, status_page
 from agent.i18n import LANGUAGES, texts

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import pytest
 from msgspec.structs import replace
 
-from agent.api.analysis.health import Evidence, further_advice, problem_sentence, with_health
+from agent.api.analysis.health import further_advice, problem_sentence, with_health
 from agent.api.reports import (
     ArbiterView,
     ClientPathView,
@@ -19,6 +19,7 @@ from agent.api.reports import (
     TaskView,
 )
 from agent.api.reports.balancers import PoolDetails, PoolMemberView, PoolReport
+from agent.api.reports.evidence import Evidence
 from agent.api.reports.mirrors import LegDetails, MirrorDetails, MirrorOnNode, MirrorReport
 from agent.core.conditions import Condition
 from agent.core.effects import Kind

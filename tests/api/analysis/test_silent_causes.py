@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from agent.api.analysis.health import Evidence
 from agent.api.reports import ResourceOnNode, StatusReport
+from agent.api.reports.evidence import Evidence
 from agent.i18n import LANGUAGES
 from agent.system.causes import Cause
 from tests.api.analysis.test_cause_wording import advice_of, with_states

@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 from msgspec import json, structs
 
-from agent.api.analysis.health import Evidence, further_advice, problem_sentence, with_health
+from agent.api.analysis.health import further_advice, problem_sentence, with_health
 from agent.api.analysis.verdict import NO_MAJORITY_REASONS, compute_verdict, verdict_sentence, with_verdicts
 from agent.api.reports import Saying, Verdict
+from agent.api.reports.evidence import Evidence
 from agent.core.enums import Reason
 from agent.core.phrases import message
 from agent.core.policy.takeover import REPORTED_BLOCKERS

@@ -19,9 +19,9 @@ from agent.api.reports.status import QuorumView
 from agent.api.views.quorum import (
     arbiter_view,
     authority_view,
+    describe_votes,
     forecast_change,
     takeover_quorum_problem,
-    votes_warning,
     wait_view,
 )
 from agent.arbiters.cluster_identity import ClusterFingerprint, NameCollision, cluster_fingerprint
@@ -34,6 +34,7 @@ from agent.core.model import Confirmation, VoterList
 from agent.core.node import Node
 from agent.core.policy.vote_count import OUTDATED_VOTER_LIST, count_votes
 from agent.daemon import build_backend, build_reloader, build_services
+from agent.i18n import in_english
 from agent.runtime.agent import Agent
 from agent.runtime.readiness import NO_ARBITER
 from agent.system.clock import boottime_ms
@@ -90,7 +91,8 @@ def test_authority_view_is_none_without_quorum() -> None:
 
 
 def warning(node: Node) -> str:
-    return votes_warning(count_votes(node.context, node.state.stepped_at), node.state.me)
+    count = count_votes(node.context, node.state.stepped_at)
+    return in_english(describe_votes(count, node.state.me, is_pinned=False, is_owner=True) or "")
 
 
 def test_standby_lacks_quorum_for_takeover_while_witness_is_leaving() -> None:

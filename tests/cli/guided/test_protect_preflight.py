@@ -21,8 +21,8 @@ from agent.cli.guided.steps import StepError
 from agent.services.hosts import system
 from agent.services.hosts.messages import HostReport
 from agent.system import procfs
-from recovery_kits.filesystem.mounts import parse_mountinfo
 from tests.apps import sftp_example
+from tests.support.mountinfo import parse_mountinfo
 
 # Unlike Python's mmap, the C library keeps no descriptor of a mapped file.
 MAP = """import ctypes; file = os.open("data/file", os.O_RDWR)
@@ -158,8 +158,7 @@ def test_owner_with_another_id_is_refused_and_a_missing_one_is_noted(
 
     def check(accounts: dict[str, int]) -> list[str]:
         usages, reports = {str(tmp_path): Usage(0, 0)}, {"b": HostReport(accounts=accounts)}
-        cluster = Mock(resources=lambda _: [])
-        return preflight.require_movable_data(cluster, Application(name="absent"), usages, reports)
+        return preflight.require_movable_data(Application(name="absent"), usages, reports)
 
     assert check({}) == check({"user app": uid, "user other": 1}) == []
     assert "not a local account on b" in check({"user root": 0})[0]

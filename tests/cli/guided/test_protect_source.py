@@ -13,9 +13,9 @@ from agent.cli.guided.protect import tables
 from agent.cli.guided.protect.source_check import require_plausible_source
 from agent.cli.guided.steps import StepError
 from agent.cli.parser import parse_arguments
-from agent.cli.ui.units import format_bytes
 from agent.services.hosts import actions, data_size, guided_runs
 from agent.services.hosts.messages import DataSize, HostReport, Measure, Protect
+from agent.system.sizes import format_bytes
 
 MIB = 1 << 20
 NOON = time.mktime((2026, 5, 4, 12, 0, 0, 0, 0, -1))

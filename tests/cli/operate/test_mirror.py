@@ -15,10 +15,10 @@ from agent.api.reports import AnswerReport, CopyView, StatusReport
 from agent.api.reports.mirrors import MirrorOnNode, MirrorReport, read_details
 from agent.cli.ui.mirror import mirrors_page
 from agent.cli.ui.screen import Grid
-from agent.cli.ui.units import format_bytes
 from agent.config.toml.typed import parse_rate
 from agent.core.durations import format_seconds
 from agent.core.messages import AskKit
+from agent.system.sizes import format_bytes
 from tests.api.fake_agent import FakeAgent
 from tests.api.mirror_reports import (
     COPYING,

@@ -12,13 +12,13 @@ from unittest.mock import Mock
 import pytest
 from msgspec import structs
 
+from agent.api.analysis.goals import Goal, Observation, in_service_on, out_of_service
 from agent.api.analysis.verdict import with_verdicts
 from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport, ConditionView, HierarchyView, ResourceOnNode, WaitView
 from agent.cli.common import overtime, polling
-from agent.cli.common.goals import Goal, await_hierarchy, in_service_on, observe, out_of_service, recovered
+from agent.cli.common.goals import await_hierarchy, observe, recovered
 from agent.cli.common.moves import MoveWatcher, moved_to
-from agent.cli.common.polling import Observation
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit, BringInService, Confirm, Recover, TakeOutOfService
 from tests.api.example_reports import hierarchy, resources, status

@@ -26,7 +26,8 @@ from agent.cli.operate.snapshot_retention import (
 )
 from agent.cli.operate.snapshot_volumes import SnapshotError
 from agent.config.load import parse
-from agent.config.tables import DAY_MS, BackupTable
+from agent.config.tables import BackupTable
+from agent.config.toml.durations import DAY_MS
 from recovery_kits.registry import kits
 from tests.cli.operate.snapshot_config import CONFIG, LINK
 from tests.support.small_cluster import cluster_toml

@@ -15,7 +15,7 @@ from agent.cli.setup.config import follow_change
 from agent.core.ids import NodeId
 from agent.reconfig.progress import ChangeResult
 from agent.reconfig.protocol import State
-from agent.runtime.result import Status
+from agent.runtime.request_status import Status
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage
 

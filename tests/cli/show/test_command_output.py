@@ -11,9 +11,10 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from agent.api.analysis.health import Evidence, with_health
+from agent.api.analysis.health import with_health
 from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport, AuthorityView, PlanWanted, TimelineStep
+from agent.api.reports.evidence import Evidence
 from agent.cli.operate.plan import plan_page
 from agent.cli.show.events import events_page
 from agent.cli.show.timeline import timelines_page

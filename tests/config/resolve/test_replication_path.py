@@ -8,11 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from agent.config.diff import InService, Plan, plan
+from agent.config.diff import Plan, plan
 from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.config.model import Config
 from agent.core.ids import HierarchyId, NodeId, Tag
+from agent.core.locations import InService
 from recovery_kits.registry import kits
 
 BASE = """\

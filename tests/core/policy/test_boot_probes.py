@@ -7,7 +7,7 @@ import pytest
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Action
 from agent.core.model import Limits
-from agent.core.policy.strays import describe_all, is_seen_at_boot
+from agent.core.policy.strays import find_all, is_seen_at_boot
 from tests.core.policy.test_maintenance import maintain
 from tests.core.policy.test_strays import changes, severities, takeover_ms
 from tests.core.policy.test_untrusted_checks import scripts
@@ -31,7 +31,9 @@ def reboot(world, node, *started_at_boot, run_ms=BOOT_MS + 1_000):
 def is_noted(world):
     """Return whether both nodes report the instance on the standby, as a finding of a boot probe."""
     contexts = [world.node(node).context for node in (A, B)]
-    return all(describe_all(context) and is_seen_at_boot(context, B, GROUPWARE, CYDE) for context in contexts)
+    return all(
+        list(find_all(context)) and is_seen_at_boot(context, B, GROUPWARE, CYDE) for context in contexts
+    )
 
 
 def probes_since(world, since):
@@ -63,7 +65,7 @@ def test_instance_that_starts_at_boot_is_reported_and_not_probed_again_until_a_s
     world.run(RESTORE_MS + SETTLE_MS)
     assert probes_since(world, stopped_at) == [], "such a probe may start the application again"
     sweep(world)
-    assert (describe_all(world.node(A).context), severities(world)[1:]) == ([], [Severity.INFO])
+    assert (list(find_all(world.node(A).context)), severities(world)[1:]) == ([], [Severity.INFO])
 
 
 @pytest.mark.parametrize(("probes", "count"), [(DEFAULT, 2), (EXCLUDED, 0)])
@@ -87,7 +89,7 @@ def test_restart_of_agent_repeats_the_report_unless_the_instance_is_gone():
     assert is_noted(world)
     world.stop_by_hand(B, CYDE)
     restart_agent(world)
-    assert describe_all(world.node(A).context) == []
+    assert list(find_all(world.node(A).context)) == []
 
 
 def test_probe_waits_for_end_of_maintenance_and_then_warns_until_instance_is_gone():
@@ -97,11 +99,11 @@ def test_probe_waits_for_end_of_maintenance_and_then_warns_until_instance_is_gon
     reboot(world, B, CYDE)
     assert probes_since(world, booted_at) == []
     maintain(world, node=B, lasts_ms=0)
-    assert describe_all(world.node(A).context)
+    assert list(find_all(world.node(A).context))
     assert not is_noted(world)
     world.stop_by_hand(B, CYDE)
     sweep(world)
-    assert describe_all(world.node(A).context) == []
+    assert list(find_all(world.node(A).context)) == []
 
 
 def test_remote_check_that_fails_at_first_is_not_confirmed_and_delays_no_recovery():
@@ -131,7 +133,7 @@ def test_probe_exclude_ends_report_and_probes():
     world.reload(cluster(scripts(EXCLUDED)))
     reloaded_at = world.now
     world.run(SETTLE_MS)
-    assert (describe_all(world.node(A).context), probes_since(world, reloaded_at)) == ([], [])
+    assert (list(find_all(world.node(A).context)), probes_since(world, reloaded_at)) == ([], [])
 
 
 def test_repairing_check_starts_nothing_after_boot_or_maintenance_or_while_the_owner_is_silent():

@@ -11,7 +11,7 @@ from agent.core.effects import Kind, Severity
 from agent.core.enums import Action, Outcome, Quorum, ResourceState
 from agent.core.ids import Instant, NodeId, Tag
 from agent.core.policy.explanation import explain
-from agent.core.policy.strays import describe_all
+from agent.core.policy.strays import find_all
 from tests.core.policy.test_maintenance import maintain
 from tests.core.queries import ineligibility, notices_of_kind, resource_state, start_times
 from tests.core.reference import (
@@ -95,13 +95,15 @@ def test_stray_raises_one_alarm_is_left_running_and_clears_when_stopped() -> Non
         f"{CYDE} is running on {B}, which is a standby for groupware. Stop it on {B}."
     )
     assert resource_state(world, B, CYDE) is ResourceState.ISU
-    assert [describe_all(world.node(node).context) for node in (A, B)] == [[alarm.phrase]] * 2
+    assert [[text for *_, text in find_all(world.node(node).context)] for node in (A, B)] == [
+        [alarm.phrase]
+    ] * 2
     assert (changes(world), ineligibility(world, B)) == ([], "")
     world.stop_by_hand(B, CYDE)
     world.run(10_100)
     assert severities(world) == [Severity.ALARM, Severity.INFO]
     assert resource_state(world, B, CYDE) is ResourceState.OSU
-    assert describe_all(world.node(A).context) == []
+    assert list(find_all(world.node(A).context)) == []
 
 
 @pytest.mark.parametrize("settings", [{}, THREE])
@@ -226,7 +228,9 @@ def test_check_that_passes_beside_owner_is_only_a_warning_with_a_remedy() -> Non
     assert severities(world) == [Severity.WARNING, Severity.INFO, Severity.WARNING]
     warning = notices_of_kind(world, Kind.STRAY_RESOURCE, B)[-1]
     assert "to silence this warning" in warning.text
-    assert [describe_all(world.node(node).context) for node in (A, B)] == [[warning.phrase]] * 2
+    assert [[text for *_, text in find_all(world.node(node).context)] for node in (A, B)] == [
+        [warning.phrase]
+    ] * 2
     assert (resource_state(world, B, CYDE), changes(world)) == (ResourceState.OSU, [])
 
 

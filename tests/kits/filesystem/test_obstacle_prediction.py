@@ -12,12 +12,12 @@ import pytest
 from agent.system import procfs
 from recovery_kits.contract import Finding
 from recovery_kits.filesystem import applications, obstacles
-from recovery_kits.filesystem.mounts import parse_mountinfo
 from recovery_kits.filesystem.namespaces import Propagation
 from recovery_kits.linux.obstacles import StopScope
 from recovery_kits.testing import tools
 from tests.kits.fakes import ScriptedRunner
 from tests.support.fake_proc import format_stat
+from tests.support.mountinfo import parse_mountinfo
 
 MOUNTS = """\
 22 1 259:1 / / rw shared:1 - ext4 /dev/root rw

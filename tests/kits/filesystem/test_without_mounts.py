@@ -13,11 +13,12 @@ from agent.core.enums import Health
 from recovery_kits.contract import CommandFailed
 from recovery_kits.filesystem import FilesystemKit, validation
 from recovery_kits.filesystem.device import FilesystemParameters
-from recovery_kits.filesystem.mounts import Mount, deepest_first, parse_mountinfo, top_mount
+from recovery_kits.filesystem.mounts import Mount, deepest_first, top_mount
 from recovery_kits.filesystem.unmount import device_busy_reason
 from recovery_kits.filesystem.validation import findings
 from recovery_kits.testing import tools
 from tests.kits.fakes import ScriptedRunner, command_failure
+from tests.support.mountinfo import parse_mountinfo
 
 MOUNTINFO = """\
 22 1 259:2 / / rw,relatime shared:1 - ext4 /dev/root rw,discard

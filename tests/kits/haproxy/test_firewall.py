@@ -12,10 +12,11 @@ import pytest
 from recovery_kits.haproxy.forwarding import hold
 from recovery_kits.haproxy.forwarding.buckets import Target
 from recovery_kits.haproxy.forwarding.direct import DirectRouting
-from recovery_kits.haproxy.forwarding.firewall import Packet, find_drops
+from recovery_kits.haproxy.forwarding.firewall import find_drops
 from recovery_kits.haproxy.forwarding.forwarder import Forwarder, delete_table
 from recovery_kits.haproxy.forwarding.host_checks import listener_findings
 from recovery_kits.haproxy.forwarding.nat import AddressTranslation
+from recovery_kits.linux.ruleset import Packet
 from tests.kits.haproxy.test_forwarding import BACKEND, CLIENT, LISTEN, PORT, VIP, Hosts, hosts
 from tests.kits.haproxy.test_forwarding_faults import MODES, make_kit
 from tests.support.waiting import wait_until

@@ -11,6 +11,7 @@ from agent.config.toml.host_port import HostPort
 from agent.process.runner import Runner
 from agent.process.spool import FILE_BYTES
 from recovery_kits.haproxy.forwarding import firewall
+from recovery_kits.linux.ruleset import Packet
 from recovery_kits.testing import tools
 
 DROPS = (
@@ -33,7 +34,7 @@ def test_first_table_of_a_long_ruleset_is_not_overlooked(
     async def nft(*_argv: str, **_options: object) -> str:
         return await runner("cat", f"{tmp_path}/ruleset")
 
-    packet = firewall.Packet("input", "tcp dport 80", "tcp", HostPort("10.0.0.1", 80))
+    packet = Packet("input", "tcp dport 80", "tcp", HostPort("10.0.0.1", 80))
     (finding,) = asyncio.run(firewall.missing_rule_findings(tools(nft), [packet]))
     assert problem in finding.problem
     assert finding.note

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.config.diff import InService, plan
+from agent.config.diff import plan
 from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.config.model import Config
@@ -17,6 +17,7 @@ from agent.config.schema.balancer_pools import Pool, PoolTable
 from agent.config.schema.rules import RuleTable
 from agent.config.toml.host_port import HostPort
 from agent.core.ids import HierarchyId, NodeId, Tag
+from agent.core.locations import InService
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
 from recovery_kits.haproxy.configuration import ProxyInstance, render_config
 from recovery_kits.registry import kits

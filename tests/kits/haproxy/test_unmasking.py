@@ -15,7 +15,7 @@ from agent.config.load import parse
 from agent.config.redaction import redact
 from agent.core.ids import NodeId
 from agent.executor.factory import KitFactory
-from agent.executor.preflight import preflight_errors
+from agent.executor.preflight import preflight_problems
 from recovery_kits.registry import kits
 from tests.api.example_reports import status
 from tests.support.capabilities import ROOT, program, require
@@ -47,7 +47,10 @@ def _masked_rejection(file: Path) -> str:
     try:
         made = factory.make(config)
         return redact(
-            "\n".join(asyncio.run(preflight_errors(config.cluster, made, made, ()))), config.secrets
+            "\n".join(
+                problem.text for problem in asyncio.run(preflight_problems(config.cluster, made, made, ()))
+            ),
+            config.secrets,
         )
     finally:
         factory.close()

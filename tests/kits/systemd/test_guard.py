@@ -24,6 +24,12 @@ from recovery_kits.testing import tools
 UNIT = "web.service"
 
 
+def guarded_units() -> list[str]:
+    """Return the units whose guard is installed."""
+    files = guard.UNITS.glob(f"*.d/{guard.PREFIX}*.conf")
+    return sorted({path.stem.removeprefix(guard.PREFIX) for path in files})
+
+
 class Host:
     """A fake systemctl for one unit, which records each change and whether the marker existed then."""
 
@@ -69,7 +75,7 @@ def test_install_and_removal_are_idempotent_and_leave_no_file(host: Host) -> Non
     host.state["Triggers"] = UNIT
     for _ in range(2):
         asyncio.run(guard.install_guard(host, "web.timer", [Path("/srv/100%")], owner=True))
-    assert (guard.guarded_units(), len(guard.guard_files("web.timer"))) == (["web.timer"], 3)
+    assert (guarded_units(), len(guard.guard_files("web.timer"))) == (["web.timer"], 3)
     assert (guard.requires_mount(Path("/srv/100%")), guard.requires_mount(Path("/srv"))) == (True, False)
     for _ in range(2):
         asyncio.run(guard.remove_guard(host, "web.timer"))
@@ -82,7 +88,7 @@ def test_removal_of_several_guards_reloads_once_while_they_are_open(host: Host) 
         asyncio.run(guard.install_guard(host, unit, owner=True))
     host.calls.clear()
     asyncio.run(guard.remove_guard(host, UNIT, "db.service"))
-    assert (host.calls, guard.guarded_units()) == ([("daemon-reload", True)], [])
+    assert (host.calls, guarded_units()) == ([("daemon-reload", True)], [])
 
 
 def test_failed_install_does_not_prevent_start_and_is_finished_later(host: Host) -> None:
@@ -104,9 +110,9 @@ def test_guard_outlives_its_resource_but_not_its_key(host: Host) -> None:
     guard.allow_start(UNIT)
     run_once(host.kit().stand_by)
     asyncio.run(host.kit().withdraw())
-    assert (guard.guarded_units(), guard.may_start(UNIT)) == ([UNIT], False)
+    assert (guarded_units(), guard.may_start(UNIT)) == ([UNIT], False)
     run_once(host.kit(guarded=False).stand_by)
-    assert guard.guarded_units() == []
+    assert guarded_units() == []
 
 
 @pytest.mark.parametrize(

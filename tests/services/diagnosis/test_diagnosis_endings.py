@@ -17,7 +17,6 @@ from agent.services.diagnosis.investigation import Investigator, Subject
 from agent.services.space import gauge
 from agent.system import procfs
 from recovery_kits.contract import Storage
-from recovery_kits.filesystem.mounts import parse_mountinfo
 from recovery_kits.sdk.traces import Traces
 from tests.services.diagnosis.test_diagnosis_cluster import (
     WEB,
@@ -26,6 +25,7 @@ from tests.services.diagnosis.test_diagnosis_cluster import (
     list_causes,
 )
 from tests.services.diagnosis.test_diagnosis_findings import investigate
+from tests.support.mountinfo import parse_mountinfo
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, simulate
 from tests.support.virtual_cluster.devices import VirtualKit
 

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from agent.api.analysis.cause_text import cause_sentence, statement_text
-from agent.api.analysis.health import Evidence, with_health
+from agent.api.analysis.health import with_health
+from agent.api.reports.evidence import Evidence
 from agent.runtime.comparison.history import Verdict, read_files
 from agent.runtime.comparison.scope import Scope
 from agent.runtime.comparison.versions import Change, Side

@@ -19,7 +19,7 @@ from agent.reconfig.apply import CATCH_UP_RETRY_S
 from agent.reconfig.drift import DRIFT_AFTER_S, DriftDetector
 from agent.reconfig.progress import ChangeResult
 from agent.reconfig.protocol import State
-from agent.runtime.result import Status
+from agent.runtime.request_status import Status
 from tests.simulation.services.registry import Patch, mutant, simulation
 from tests.support.virtual_cluster import (
     AgentGoneError,

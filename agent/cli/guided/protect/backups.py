@@ -23,8 +23,8 @@ from agent.cli.operate.snapshot_volumes import (
 from agent.cli.ui.sentences import Paragraph, Sentence
 from agent.config.load import parse
 from agent.config.model import Config
-from agent.config.tables import DAY_MS, BackupTable
-from agent.config.toml.durations import format_duration, parse_duration
+from agent.config.tables import BackupTable
+from agent.config.toml.durations import DAY_MS, format_duration, parse_duration
 from agent.config.toml.editor import TomlEditor
 from agent.core.ids import Tag
 from agent.core.phrases import Phrase, message

@@ -15,21 +15,17 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
+from agent.api.analysis.goals import Goal, Observation, in_service_on
 from agent.api.analysis.lookup import find_hierarchy
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.api.reports import HierarchyView, ShortfallView, StatusReport
 from agent.api.reports.configuration import APPLIED_WITHIN_S, ChangeReport
 from agent.cli import exits
-from agent.cli.common.goals import (
-    Goal,
-    await_hierarchy,
-    in_service_on,
-    recovered,
-)
+from agent.cli.common.goals import await_hierarchy, recovered
 from agent.cli.common.kills import KillReporter
 from agent.cli.common.moves import MoveWatcher
-from agent.cli.common.polling import Observation, Waiter
+from agent.cli.common.polling import Waiter
 from agent.cli.guided import host
 from agent.cli.guided.claim import Claim
 from agent.cli.guided.outage import Outage

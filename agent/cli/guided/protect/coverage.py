@@ -6,8 +6,9 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
+from agent.api.analysis.goals import Observation
 from agent.api.errors import ApiError
-from agent.cli.common.polling import Observation, Waiter
+from agent.cli.common.polling import Waiter
 from agent.cli.guided.entry_points.lookup import requested
 from agent.cli.guided.protect.address import configured_addresses
 from agent.cli.guided.protect.cluster import Cluster, Table

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
+from agent.api.analysis.goals import Observation
 from agent.api.reports import HierarchyView
-from agent.cli.common.polling import Observation
 from agent.cli.guided.protect.cluster import Cluster
 from recovery_kits.systemd import guard
 

@@ -18,11 +18,12 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from agent.api.analysis.goals import Observation, out_of_service
 from agent.api.errors import ApiError
 from agent.api.reports import AnswerReport, HierarchyView
 from agent.cli import exits
-from agent.cli.common.goals import out_of_service, resource_stopped
-from agent.cli.common.polling import Observation, pending
+from agent.cli.common.goals import resource_stopped
+from agent.cli.common.polling import pending
 from agent.cli.guided import host
 from agent.cli.guided.claim import Claim
 from agent.cli.guided.protect import advice, jobs, preflight, storage, tables
@@ -183,7 +184,7 @@ class Growth:
         (exports := Exports(cluster, application)).verify(list(reports))
         preflight.require_working(cluster, application, cluster.me)
         usages = {path: measure(Path(path)) for path in application.paths}
-        notes = preflight.require_movable_data(cluster, application, usages, reports)
+        notes = preflight.require_movable_data(application, usages, reports)
         notes += jobs.describe_unmanaged_jobs(cluster, application)
         notes += require_plausible_source(cluster, name, application.paths, self._standbys)
         notes += advice.describe_data_packages(list(map(Path, application.paths)), application.uses)

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from agent.cli.common.jobs import describe_jobs, describe_service_jobs
+from agent.cli.common.jobs import describe_service_jobs
 from agent.cli.guided.protect.advice import list_mount_points
 from agent.cli.guided.protect.application import Application
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.protect.engines import ENGINES
-
-__all__ = ["describe_jobs", "describe_unmanaged_jobs"]  # Earlier releases have defined the first one here.
 
 
 def describe_unmanaged_jobs(cluster: Cluster, application: Application) -> list[str]:

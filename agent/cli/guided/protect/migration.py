@@ -45,11 +45,12 @@ from agent.cli.ui.sentences import Sentence
 from agent.core.phrases import message
 from agent.services.hosts import directories, system
 from agent.services.hosts.mirror_setup import mount_point
-from agent.services.hosts.record import load_record, move_journal_path, save_record
+from agent.services.hosts.record import load_record, save_record
 from agent.system import leftovers, user_paths
 from agent.system.atomic_file import replace_file
 from agent.system.documents import DamagedDocumentError, read_document
 from agent.system.leftovers import STRAY_SUFFIX
+from agent.system.operation_record import move_journal_path
 from agent.system.stores import StoreKind
 from recovery_kits.systemd import guard
 

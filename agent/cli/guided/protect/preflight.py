@@ -119,10 +119,7 @@ def require_attached_data(cluster: Cluster, application: Application) -> list[st
 
 
 def require_movable_data(
-    cluster: Cluster,  # noqa: ARG001 (part of the released interface)
-    application: Application,
-    usages: Mapping[str, Usage],
-    reports: Mapping[str, HostReport],
+    application: Application, usages: Mapping[str, Usage], reports: Mapping[str, HostReport]
 ) -> list[str]:
     """Raise StepError unless the directories in `usages` can move without a loss, and return the notes."""
     if (root := mount_point(application.name)).is_mount():

@@ -225,7 +225,7 @@ class Procedure:
                 self._findings += require_plausible_source(cluster, name, self._data, self._all_nodes)
                 usages = {path: measure(Path(path)) for path in self._data}
                 self._storage.require_usable_disk(sum(usage.size for usage in usages.values()))
-                self._findings += preflight.require_movable_data(cluster, application, usages, reports)
+                self._findings += preflight.require_movable_data(application, usages, reports)
         text = self._storage.tables if self._storage and not self._storage.is_configured else ""
         text += self._unit_tables() + address_tables
         cluster.validate(

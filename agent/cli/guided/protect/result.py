@@ -6,11 +6,12 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
+from agent.api.analysis.goals import Observation
 from agent.api.analysis.health import warning_conditions
+from agent.api.analysis.standby import is_ready_for_trial
 from agent.api.reports import ShortfallView, StandbyView
 from agent.cli import exits
-from agent.cli.common.polling import Observation, Waiter
-from agent.cli.common.standby import is_ready_for_trial
+from agent.cli.common.polling import Waiter
 from agent.cli.guided.entry_points.lookup import requested
 from agent.cli.guided.protect.address import configured_addresses, node_address
 from agent.cli.guided.protect.cluster import Cluster, Plan

@@ -14,9 +14,9 @@ from agent.api.errors import ApiError
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.steps import StepError
 from agent.cli.ui.sentences import Sentence
-from agent.cli.ui.units import format_bytes
 from agent.core.phrases import Phrase, Text, message
 from agent.services.hosts.messages import DataSize, Measure
+from agent.system.sizes import format_bytes
 
 # A standby has far more data if it exceeds the source by both a factor and a number of bytes. Two fresh
 # installations differ by less: by a PID file, an empty dump, a log, or a few segments of a write-ahead log.

@@ -16,10 +16,11 @@ from io import StringIO
 from itertools import count
 from pathlib import Path
 
+from agent.api.analysis.goals import Observation
 from agent.api.errors import ApiError
 from agent.api.reports.mirrors import DiskDetails, MirrorReport
 from agent.cli import exits
-from agent.cli.common.polling import Observation, Waiter
+from agent.cli.common.polling import Waiter
 from agent.cli.common.resync_estimate import describe_full_resync
 from agent.cli.guided.protect import tables
 from agent.cli.guided.protect.cluster import Cluster, Table
@@ -28,13 +29,13 @@ from agent.cli.guided.steps import Step, StepError, recording_cause
 from agent.cli.operate import mirror_destructive
 from agent.cli.operate.mirror_new_disks import NEW_VOLUME_NOTE
 from agent.cli.ui.sentences import Paragraph, Sentence
-from agent.cli.ui.units import format_bytes
 from agent.config.toml.positions import show_key
 from agent.core.phrases import message
 from agent.services.hosts.messages import DiskState, HostReport, Inspect, ListDisks, PrepareMirror
 from agent.services.hosts.mirror_setup import BLANK_DISK_HINT, mount_point
 from agent.system.manual import page
 from agent.system.programs import find_program
+from agent.system.sizes import format_bytes
 from recovery_kits.linux.disks import (
     INSTANCE_STORE_RISK,
     ebs_volume_id,

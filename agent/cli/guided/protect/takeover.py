@@ -13,12 +13,13 @@ from argparse import Namespace
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from agent.api.analysis.goals import Observation
 from agent.api.analysis.lookup import find_hierarchy
 from agent.api.errors import ApiError
 from agent.api.reports import DrillReport, HierarchyView, PlanWanted, StatusReport
 from agent.api.reports.plans import ENDLESS_MS
 from agent.cli import exits
-from agent.cli.common.polling import Observation, Waiter
+from agent.cli.common.polling import Waiter
 from agent.cli.common.standby import best_standby, find_ready_standby
 from agent.cli.guided import recording
 from agent.cli.guided.protect.address import node_address

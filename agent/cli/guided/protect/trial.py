@@ -8,7 +8,8 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 
-from agent.cli.common.polling import Observation, Waiter
+from agent.api.analysis.goals import Observation
+from agent.cli.common.polling import Waiter
 from agent.cli.guided import host
 from agent.cli.guided.protect.application import Directory, Unit
 from agent.cli.guided.protect.cluster import Cluster

@@ -18,10 +18,11 @@ from pathlib import Path
 from string import ascii_lowercase
 from typing import Any, Literal
 
+from agent.api.analysis.goals import Observation
 from agent.api.client import AgentClient
 from agent.aws import AwsError, AwsFault, AwsSession
 from agent.aws.metadata import Machine
-from agent.cli.common.polling import Observation, Waiter, pending
+from agent.cli.common.polling import Waiter, pending
 from agent.cli.guided.restore.layout import Layout
 from agent.cli.guided.restore.plan import GP3_MIB_PER_S
 from agent.cli.guided.steps import StepError

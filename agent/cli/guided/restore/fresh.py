@@ -20,10 +20,9 @@ from pathlib import Path
 
 import msgspec
 
+from agent.api.analysis.goals import Observation, in_service_on
 from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView
-from agent.cli.common.goals import in_service_on
-from agent.cli.common.polling import Observation
 from agent.cli.guided.claim import Claim
 from agent.cli.guided.outage import Outage
 from agent.cli.guided.protect.tree_copy import measure

@@ -19,19 +19,12 @@ from contextlib import ExitStack
 
 import msgspec
 
+from agent.api.analysis.goals import Goal, Observation, in_service_on, out_of_service, phase_on
 from agent.api.analysis.lookup import RUNNING_STATES, require_hierarchy, stopped_resources
 from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport, HierarchyView
-from agent.cli.common.goals import (
-    Goal,
-    await_hierarchy,
-    in_service_on,
-    out_of_service,
-    phase_on,
-    recovered,
-    resource_stopped,
-)
-from agent.cli.common.polling import Observation, Waiter
+from agent.cli.common.goals import await_hierarchy, recovered, resource_stopped
+from agent.cli.common.polling import Waiter
 from agent.cli.guided.outage import REPETITION_VARIABLE, Outage
 from agent.cli.guided.protect.tree_copy import measure
 from agent.cli.guided.restore import copies, plan

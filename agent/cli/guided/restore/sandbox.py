@@ -16,7 +16,8 @@ import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from typing import Literal
 
-from agent.cli.common.polling import Observation, Waiter
+from agent.api.analysis.goals import Observation
+from agent.cli.common.polling import Waiter
 from agent.cli.guided.restore.copies import Copy
 from agent.cli.guided.restore.exchange import MIXED
 from agent.cli.guided.restore.layout import Layout

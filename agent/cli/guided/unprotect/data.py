@@ -20,7 +20,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from agent.cli.common.polling import Observation, Waiter
+from agent.api.analysis.goals import Observation
+from agent.cli.common.polling import Waiter
 from agent.cli.guided import host
 from agent.cli.guided.protect import writers
 from agent.cli.guided.protect.tree_copy import TreeCopy, measure

@@ -15,11 +15,12 @@ from graphlib import TopologicalSorter
 
 from msgspec.structs import replace
 
+from agent.api.analysis.goals import Observation
 from agent.api.errors import Unreachable
 from agent.api.reports import StatusReport
 from agent.arbiters.contract import ArbiterError
 from agent.arbiters.factory import open_arbiter
-from agent.cli.common.polling import Observation, Waiter
+from agent.cli.common.polling import Waiter
 from agent.cli.guided import conventions, host
 from agent.cli.guided.steps import Step, StepError
 from agent.cli.guided.unprotect import archive, remote

@@ -7,8 +7,9 @@ from contextlib import suppress
 
 import msgspec
 
+from agent.api.analysis.goals import Observation
 from agent.api.client import AgentClient
-from agent.cli.common.polling import Observation, Waiter
+from agent.cli.common.polling import Waiter
 from agent.cli.guided import host
 from agent.cli.guided.steps import StepError
 from agent.cli.guided.unprotect.report import Report

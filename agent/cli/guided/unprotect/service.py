@@ -10,6 +10,7 @@ from textwrap import indent
 
 from msgspec.structs import replace
 
+from agent.api.analysis.goals import describe_failure
 from agent.api.analysis.lookup import find_hierarchy
 from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView
@@ -25,7 +26,6 @@ from agent.cli.guided.unprotect.records import Handover, Receipt
 from agent.cli.guided.unprotect.report import Report
 from agent.cli.guided.unprotect.withdrawal import Withdrawal
 from agent.cli.ui.sentences import Paragraph, Sentence
-from agent.cli.ui.status import describe_failure
 from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.core.ids import HierarchyId, NodeId

@@ -15,17 +15,23 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from agent.api.analysis.goals import (
+    Observation,
+    describe_failure,
+    describe_stop_failure,
+    out_of_service,
+    phase_on,
+)
 from agent.api.errors import ApiError
 from agent.api.reports import AnswerReport, HierarchyView
-from agent.cli.common.goals import describe_stop_failure, out_of_service, phase_on, resource_stopped
-from agent.cli.common.polling import Observation, pending
+from agent.cli.common.goals import resource_stopped
+from agent.cli.common.polling import pending
 from agent.cli.guided.outage import Outage
 from agent.cli.guided.protect.cluster import Cluster, RejectedError
 from agent.cli.guided.steps import StepError, ignore_signals, interrupt_on_signals
 from agent.cli.guided.unprotect import data, records
 from agent.cli.guided.unprotect.inventory import Inventory
 from agent.cli.guided.unprotect.records import Handover
-from agent.cli.ui.status import describe_failure
 from agent.cli.ui.terminal import ProgressLine, print_error
 from agent.config.edit import with_nodes
 from agent.config.toml.editor import TomlEditor

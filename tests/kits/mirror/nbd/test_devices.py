@@ -132,6 +132,6 @@ def test_kernel_error_names_device_and_operation(monkeypatch: pytest.MonkeyPatch
         raise OSError(16, "Device or resource busy")
 
     monkeypatch.setattr(genetlink, "get_family", refuse)
-    with pytest.raises(NbdError, match=r"^nbd4: status: Device or resource busy$") as caught:
-        asyncio.run(devices.is_connected(4))
+    with pytest.raises(NbdError, match=r"^nbd4: disconnect: Device or resource busy$") as caught:
+        asyncio.run(devices.disconnect(4))
     assert caught.value.errno == 16
