@@ -43,7 +43,7 @@ LAYERS = {
         ".",
         ".state .authority",
         ".resources .liveness .initial_state .identity_conflicts",
-        ".context",
+        ".context .peer_versions",
         ".policy",
         ".admin",
         ".changes .dispatch .reporting .node .locations",

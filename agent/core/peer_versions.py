@@ -25,6 +25,8 @@ from agent.core.phrases import Phrase, Text, message
 from agent.core.protocol_version import OLDEST_SUPPORTED_VERSION
 from agent.core.state import PeerState
 
+TOO_OLD = "its release is too old for this cluster; upgrade it"
+
 
 def handle_heartbeat(context: NodeContext, event: HeartbeatHeard) -> list[Effect]:
     """Persist the version in a peer's heartbeat if it has changed, and raise an alarm if it is too old."""

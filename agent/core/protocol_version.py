@@ -42,7 +42,6 @@ CURRENT_VERSION = 8  # the version of this agent
 OLDEST_SUPPORTED_VERSION = 7  # the version of the previous release, the only other one that a cluster may mix
 OUTPUT_VERSION = 8  # the first version that keeps output out of its sentences (`agent.core.output`)
 RENEWAL_VERSION = 8  # the first version that renews expiring maintenance (`policy.maintenance_renewal`)
-OPERATION_VERSION = 6  # the first version that has the records of guided operations
 
 _T = TypeVar("_T")
 # Types that are the same in every version; they make up most of a report.

@@ -32,6 +32,7 @@ from agent.core.events import Batch, RollbackAssessed, SwitchbackCleared
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.model import Hierarchy
 from agent.core.node import Node
+from agent.core.peer_versions import TOO_OLD
 from agent.core.phrases import Phrase, message
 from agent.core.policy import maintenance, reachability, switchback
 from agent.core.policy.eligibility import best_successor, ranked_nodes
@@ -128,9 +129,12 @@ class MoveTargets:
         context = self._node.context
         if running_owner(context, name) is None:
             return ""
-        ranked = ranked_nodes(context, name, Cause.OPERATOR, boottime_ms())
+        # Unlike the order for a switchover, this one includes the unsupported peers.
+        ranked = ranked_nodes(context, name, Cause.SHUTDOWN, boottime_ms())
         if not (nodes := [node for node in ranked if target in {None, node}]):
             return ""
+        if nodes[0] != context.state.me and context.state.peers[nodes[0]].is_unsupported:
+            return _describe(nodes[0], name, [TOO_OLD])
         if checks is TargetChecks.PROBE:
             await self._request_probe(nodes[0], name)
             return ""

@@ -32,6 +32,7 @@ from agent.core.events import ReadinessChecked
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.model import Hierarchy
 from agent.core.node import Node
+from agent.core.peer_versions import TOO_OLD
 from agent.core.phrases import Phrase, message
 from agent.core.policy import reachability
 from agent.core.policy.vote_count import arbiter_errors
@@ -204,6 +205,8 @@ class Readiness:
 
     async def check_peer(self, node: NodeId) -> list[StandbyCheck]:
         """Return the results of a peer's readiness checks, or raise PeerUnavailableError."""
+        if node in self._node.state.peers and self._node.state.peers[node].is_unsupported:
+            raise PeerUnavailableError(TOO_OLD)
         return await self._rpc.call(node, CHECK_READINESS, None)
 
     def check_soon(self, name: HierarchyId | None = None) -> None:

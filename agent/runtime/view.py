@@ -26,6 +26,7 @@ from agent.core.policy import maintenance, preconditions, vote_count
 from agent.core.policy.conditions import find_conditions
 from agent.core.policy.eligibility import best_successor, ineligibility_reason
 from agent.core.policy.explanation import NodeExplanation, explain
+from agent.core.policy.move_rules import Cause
 from agent.core.policy.reconcile import restart_rejection
 from agent.core.state import Activity, Goal, HierarchyState
 
@@ -147,7 +148,7 @@ class ClusterView:
                 continue
             if machine.state.hands_off:
                 outages[name] = f"it is in maintenance (to end that, run `kage maintenance off {name}`)"
-            elif best_successor(context, name, at) is None:
+            elif best_successor(context, name, at, cause=Cause.SHUTDOWN) is None:
                 outages[name] = "no other node is eligible to take it over"
         return outages
 

@@ -26,7 +26,6 @@ from agent.core.effects import Kind
 from agent.core.ids import HierarchyId
 from agent.core.messages import BringInService
 from agent.core.phrases import message
-from agent.core.protocol_version import OPERATION_VERSION
 from agent.runtime.context import ServiceContext
 from agent.runtime.operations.gate import RECHECK_TIMEOUT_S
 from agent.runtime.operations.records import OperationRecords
@@ -157,8 +156,7 @@ class UnfinishedCommands:
         if self._recalled.get(name) == record.id or context.cluster.hierarchy_maintenance(name):
             return
         owner = context.cluster.owner_of(name)
-        # An older agent has started the units, so a move would hide what they have written.
-        if owner not in context.cluster.alive_peers() or context.protocol_version < OPERATION_VERSION:
+        if owner not in context.cluster.alive_peers():
             return
         silent = await records.synchronize(RECHECK_TIMEOUT_S)  # The run may have been abandoned elsewhere.
         if not silent and record in records.list_open(name):

@@ -66,7 +66,6 @@ def test_status_names_the_peer_and_no_planned_move_reaches_it() -> None:
         assert REFUSAL in (await cluster["a"].kage("status")).stdout
         for command in (("switchover", "app"), ("switchover", "app", "--node", "b", "--force"), ("leave",)):
             result = await cluster["a"].kage(*command)
-            print(command, result)
             assert result.code != 0
             assert "too old" in result.stdout + result.stderr, result
         assert cluster.hosts_running("app-db") == ["a"]

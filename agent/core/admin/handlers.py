@@ -31,6 +31,7 @@ from agent.core.messages import (
     TakeOutOfService,
     TrustReplica,
 )
+from agent.core.peer_versions import TOO_OLD
 from agent.core.phrases import message
 from agent.core.policy import (
     definitions,
@@ -271,7 +272,7 @@ def _move_to(context: NodeContext, name: HierarchyId, node: NodeId, at: Instant)
     if not _is_alive(context, node):
         return _reject(_describe_unreachable(context, node))
     if context.state.peers[node].is_unsupported:
-        return _reject(f"{node} runs a release that is too old for a planned move. Upgrade it first")
+        return _reject(f"{node} cannot take over {name}: {TOO_OLD}")
     report = context.peer_report(node, name)
     if report is None or not report.eligible:
         reason, failed = report.why_not if report else UNREPORTED, _failed_tag(report)
