@@ -23,6 +23,8 @@ CHUNK_DEFAULT_CHANGE = ".bitmap_chunk_kib: 64 became None"
 # The key `defaults` is accepted and has no effect, so the model does not list the hierarchies that set it.
 DEFAULTS_KEY_CHANGE = "cluster.toml: hierarchy.* HierarchyTable: defaults: default: '0.5' became None"
 DEFAULTS_MODEL_CHANGES = (".with_new_defaults is gone", ".with_0_7_defaults is gone")
+# The manual offered this option only for a cluster with an agent before 0.4.0.
+STANDBY_OPTION_CHANGE = "kage: kage protect: --standby is gone"
 # The deleted messages. List an id here only if no release has stored it in an event.
 DELETED_MESSAGES = {
     "apply-later-by-hand",
@@ -30,6 +32,8 @@ DELETED_MESSAGES = {
     "pool-maintenance-unsupported",
     "hint-upgrade",
     "mistake-needs-upgrade",
+    "mistake-older-node",
+    "note-prepare-old",
 }
 
 
@@ -50,7 +54,7 @@ def test_external_interface_of_release_has_no_breaking_changes(monkeypatch: pyte
     for name in ("KAGE_CONFIG", "KAGE_SOCKET", "KAGE_STATE_DIR"):
         monkeypatch.delenv(name, raising=False)
     changes = breaking_changes(offered(ROOT), recorded(PREVIOUS_RELEASE, "offered.json"))
-    assert list(changes) == [DEFAULTS_KEY_CHANGE]
+    assert list(changes) == [STANDBY_OPTION_CHANGE, DEFAULTS_KEY_CHANGE]
 
 
 @pytest.mark.slow
@@ -68,6 +72,7 @@ def test_released_configuration_files_keep_meaning_and_digest(commit: str, name:
         recorded(commit, "files.json")[name],
     )
     digest = then.pop("digest")
+    then.pop("new_syntax", None)  # It lists what was new at the time of the release.
     for hierarchy in then["cluster"]["hierarchies"]:
         for resource in hierarchy["resources"]:
             if resource["kit"] == "generic":  # Periodic probes of scripts did harm, and are now opt-in.

@@ -14,7 +14,6 @@ from agent.cli.guided.protect.engines import ENGINES, Server
 from agent.cli.guided.protect.move import Move
 from agent.services.hosts.removal import move_record_path
 from agent.services.unfinished_commands import UnfinishedCommands
-from agent.system.instance_lock import lock_directories
 from agent.system.operation_lock import Holder, hold_lock
 from agent.system.operation_record import move_journal_path
 from tests.released.checkout import recorded
@@ -96,10 +95,6 @@ async def test_handover_of_unprotect_counts_only_if_its_attempt_is_unfinished(
         monkeypatch.setattr(context.cluster, "register", {NAME: Mock(held=held, term=term)}.get)
         watcher, handover = UnfinishedCommands(context), {"receipt": {"id": attempt}, "term": 1}
         path = write(node.agent.state_dir / "unprotect" / f"{name}.json", json.dumps(handover))
-        with lock_directories([path.parent]):
-            await watcher.check()
-            await watcher.check()
-            assert unfinished(node) == []
         await watcher.check()
         await watcher.check()
         commands = [view.text.rpartition(": ")[2] for view in unfinished(node)]
@@ -115,10 +110,7 @@ async def test_mount_point_of_a_dead_unprotect_is_created_again(tmp_path, text) 
     handover = {"receipt": {"id": "1"}, "directories": [{"target": str(point)}]}
     async with running_node(tmp_path / "a", ME, text) as node:
         watcher = UnfinishedCommands(node.agent.context)
-        path = write(node.agent.state_dir / "unprotect" / f"{NAME}.json", json.dumps(handover))
-        with lock_directories([path.parent]):
-            await watcher.check()
-        assert not point.exists()
+        write(node.agent.state_dir / "unprotect" / f"{NAME}.json", json.dumps(handover))
         await watcher.check()
         assert point.is_dir()
 

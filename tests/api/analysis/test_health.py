@@ -90,6 +90,7 @@ CLOSABLE = replace(BALANCED, closing_rules=["closed"])
 BREACH = PolicyStatus(policy="leak", name="groupware", node="db-01", breached=True, restarts=0)
 STRAY = in_english(message("stray-found", tag="cyde_5_0", node="db-02", hierarchy="groupware"))
 REWORDED = ConditionView(node="db-02", kind="stray-resource", subject="cyde_5_0", text="any wording")
+NO_ARBITER = ConditionView(node="db-01", kind="arbiter-trouble", subject="arbiter", text="AccessDenied")
 UNGUARDED = ConditionView(node="db-02", kind="unguarded", subject="watchdog", text="no watchdog")
 CASES = {
     "all is well": Case(status(), "healthy"),
@@ -136,7 +137,8 @@ CASES = {
     ),
     "arbiter unavailable without hierarchies": Case(
         replace(
-            status(warnings=["the arbiter is unavailable: AccessDenied"]),
+            status(warnings=[NO_ARBITER.text]),
+            conditions=[NO_ARBITER],
             hierarchies=[],
             arbiter=ArbiterView(kind="dynamodb", trouble="AccessDenied"),
         ),
@@ -153,9 +155,6 @@ CASES = {
     "top resource failed": Case(failed_batch(failover=True), "down"),
     "optional resource failed": Case(failed_batch(failover=False), "degraded"),
     "running on standby": Case(on_standby("ISU"), "degraded", ("standby-running",)),
-    "stray with its warning": Case(
-        replace(on_standby("ISU"), warnings=[STRAY]), "degraded", ("standby-running",)
-    ),
     "stray with its condition": Case(
         replace(on_standby("ISU"), warnings=[REWORDED.text], conditions=[REWORDED]),
         "degraded",

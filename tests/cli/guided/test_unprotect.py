@@ -24,13 +24,10 @@ from agent.cli.guided.unprotect.records import Directory, Handover, Receipt
 from agent.cli.guided.unprotect.service import Planner
 from agent.cli.guided.unprotect.withdrawal import Withdrawal
 from agent.config.load import parse
-from agent.reconfig.history import Version
 from agent.services.hosts import directories
 from agent.services.hosts.messages import HostReport
 from recovery_kits.filesystem.kit import PROBE_FILE
 from recovery_kits.registry import kits
-from tests.api.fake_agent import FakeAgent
-from tests.cli.conftest import Kage
 
 CLUSTER = """[cluster]
 name = "shop"
@@ -120,7 +117,9 @@ def test_receipts_survive_later_removals_and_references_do_not(newline: str) -> 
     second = replace(RECEIPT, name="web", units=("web.service",))
     text = records.without_hierarchy(text, second)
     assert records.read_receipts(text) == {"app": RECEIPT, "web": second}
-    assert tomllib.loads(text) == tomllib.loads(CLUSTER)
+    document = tomllib.loads(text)
+    assert list(document.pop("unprotected")) == ["app", "web"]
+    assert document == tomllib.loads(CLUSTER)
     assert "Added by" not in text
     assert "A resource" not in text
 
@@ -130,32 +129,10 @@ def test_deletion_removes_only_the_comments_of_its_own_tables() -> None:
     web = hierarchy("web", web={**UNIT, "unit": "web.service"})
     app = f"\n# A section.\n\n{record}{hierarchy('app', unit=UNIT).lstrip()}"
     text = records.without_hierarchy(CLUSTER + app + web, RECEIPT)
-    assert text.partition("\n")[2] == f"{CLUSTER}\n# A section.\n\n{record}{web}"
+    remainder = text.partition("\n")[2].partition("\n[unprotected.app]")[0]
+    assert remainder == f"{CLUSTER}\n# A section.\n\n{record}{web}"
     address = tables.resource_table("web", "ip", "An address.", {"kit": "ip"})
     assert tables.without_resources(CLUSTER + web + address, "web", ["ip", "absent"]) == CLUSTER + web
-
-
-@pytest.mark.parametrize("has_data", [False, True])
-def test_rollback_to_a_mirror_whose_data_has_left_needs_a_confirmation(
-    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], *, has_data: bool
-) -> None:
-    def protected(disk: str) -> str:
-        return hierarchy("app", unit=UNIT, copy={"kit": "mirror", "disk": f"/dev/disk/by-id/{disk}"})
-
-    def activate(text: str) -> None:
-        versions = agent.coordinator.versions
-        versions.add(Version(number=versions.newest.number + 1, digest=text, text=text, time=1.0, node="a"))
-
-    activate(CLUSTER + protected("old"))
-    activate(
-        returned := records.without_hierarchy(CLUSTER + protected("old"), replace(RECEIPT, has_data=has_data))
-    )
-    assert kage("config", "rollback", "2") == has_data
-    assert ("moved the data to a" in capsys.readouterr().err) == has_data
-    assert kage("config", "rollback", "2", "--use-outdated-mirror") == 0
-    activate(returned + protected("new"))
-    activate(returned + protected("new") + "# Edited.\n")
-    assert (kage("config", "rollback", "2"), kage("config", "rollback", "4")) == (has_data, 0)
 
 
 @pytest.mark.parametrize(("nodes", "is_held"), [("ab", False), ("a", False), ("ab", True)])

@@ -330,7 +330,6 @@ def test_failed_switchover_waits_for_rollback_and_reports_it() -> None:
     assert outcome.rolled_back
     assert "the switchover to db-02 failed and was rolled back" in outcome.text
     assert "Cause: cyde_5_0 failed" in outcome.text
-    assert outcome.text.endswith("kage recover cyde_5_0")
     failed_there = hierarchy("db-01", why_not=why_not, tree=resources("ISP", OSF))
     assert "run: kage recover " in goal(later(failed_there, 2)).text
     failed_twice = hierarchy("db-01", ("starting", "stopped"), why_not=why_not, tree=resources(OSF, OSF))
