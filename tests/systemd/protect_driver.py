@@ -77,7 +77,7 @@ if __name__ == "__main__":
         require_usable_disk=lambda *_: None,
         notes=lambda _self: [],
     ).start()
-    patch.object(storage, "plan_host", lambda _name: []).start()
+    patch.object(storage, "plan_host", lambda _name: [], create=True).start()  # Earlier releases have it.
     patch.object(Cluster, "add", with_fault(Cluster.add, RejectedError, fault)).start()
     patch.object(Cluster, "change", with_fault(Cluster.change, RejectedError, fault)).start()
     if hasattr(Cluster, "change_host"):  # The driver also runs the code of 0.3.0.

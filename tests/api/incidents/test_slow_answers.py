@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from ipaddress import ip_address
+from unittest.mock import AsyncMock
 
 import pytest
 
 from agent.executor.probe import Probe
+from agent.runtime.client_paths import probes
 from recovery_kits.contract import Check
 from tests.api.incidents.test_incidents import kage, run
 from tests.support.virtual_cluster import cluster_toml, resource_toml
@@ -32,6 +34,7 @@ def delays(monkeypatch):
     addresses = classmethod(lambda _, parameters: [ip_address("10.9.9.9")] if parameters.id == "vip" else [])
     monkeypatch.setattr(VirtualKit, "answers_on", addresses)
     monkeypatch.setattr(Probe, "_connect", connect)
+    monkeypatch.setattr(probes, "probe_port", AsyncMock())  # The port accepts connections.
     return delays
 
 
