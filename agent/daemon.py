@@ -57,7 +57,6 @@ from recovery_kits.linux.sockets import port_holders
 if TYPE_CHECKING:
     from agent.api.routes.backend import Backend
     from agent.api.views.services import Services
-    from agent.runtime.planned_moves import CatchUp
     from agent.services.config_files.follow.standby import SettingsFollower
     from agent.services.diagnosis.monitor import DiagnosisMonitor
     from agent.services.policy_sampler import PolicySampler
@@ -159,6 +158,7 @@ def build_reloader(agent: Agent, startup: StartupConfig | None = None) -> Reload
         rolling_restart=RollingRestart(context, agent.node, history, agent.stop),
         history=history,
         startup=startup,
+        check_operations=agent.operations.check_change,
     )
 
 
@@ -176,6 +176,7 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
     from agent.services.backups import BackupSchedule
     from agent.services.conditions import ClusterConditions
     from agent.services.config_files.service import ConfigFiles
+    from agent.services.drill_cleanup import DrillCleanup
     from agent.services.drill_store import DrillStore
     from agent.services.drills import DrillRunner, Faults
     from agent.services.explain import Explainer
@@ -195,8 +196,8 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
     context, external = agent.context, agent.external
     sampler = PolicySampler(context, agent.consumption, agent.run_program)
     announcements, health = (
-        ScheduledEventMonitor(context),
-        HierarchyHealth(context, agent.consumption, agent.feed, sampler=sampler),
+        ScheduledEventMonitor(context, moves=agent.moves, host_event_due=agent.move_targets.host_event_due),
+        HierarchyHealth(context, agent.consumption, agent.feed, moves=agent.moves, sampler=sampler),
     )
     pools = _build_pools(agent, reloader, sampler)
     faults = Faults(
@@ -205,6 +206,10 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
         fail_resource=agent.fault_injector.fail,
         depart=agent.feed,
     )
+    cleanup = DrillCleanup(
+        context, faults.fail_resource, moves=agent.moves, awaits_client_path=agent.client_paths.is_pending
+    )
+    drill_runner = DrillRunner(context, faults, moves=agent.moves, cleanup=cleanup)
     return Services(
         reloader=reloader,
         config_coordinator=ConfigCoordinator(context, reloader, HierarchyConflicts(context, agent.feed)),
@@ -230,8 +235,14 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
         space=SpaceMonitor(context, Gauge(agent.run_program, agent.state_dir), lambda: agent.kits),
         diagnosis=_build_diagnosis(agent),
         topology=TopologyCollector(context, lambda: agent.node.state, agent.machine, lambda: agent.kits),
-        planner=IncidentSimulator(context, agent.history.notices_by_node, agent.comm.incarnation),
-        drills=Drills(context, DrillRunner(context, faults), DrillStore(context), agent.notices.add),
+        planner=IncidentSimulator(
+            context,
+            agent.history.notices_by_node,
+            agent.comm.incarnation,
+            moves=agent.moves,
+            find_bystanders=agent.bystanders.find,
+        ),
+        drills=Drills(context, drill_runner, DrillStore(context), agent.notices.add),
     )
 
 
@@ -287,7 +298,7 @@ def _build_follower(agent: Agent, staging: StagedSets) -> SettingsFollower:
     return SettingsFollower(agent.context, files, staging)
 
 
-def build_backend(agent: Agent, services: Services, *, catch_up: CatchUp | None = None) -> Backend:
+def build_backend(agent: Agent, services: Services) -> Backend:
     """Construct the backend through which the API's routes read reports and submit commands."""
     from agent.api.routes.backend import Backend
     from agent.api.routes.core_commands import CoreCommands
@@ -309,7 +320,14 @@ def build_backend(agent: Agent, services: Services, *, catch_up: CatchUp | None 
         list_operations=agent.operations.records.list_open,
         machine=agent.machine,
     )
-    core = CoreCommands(agent.context, agent.feed, catch_up)
+    core = CoreCommands(
+        agent.context,
+        agent.feed,
+        moves=agent.moves,
+        records=agent.operations.records,
+        clear_trials=agent.readiness.service.clear_everywhere,
+        waive_return=agent.client_paths.waive_return,
+    )
     return Backend(reports=Facade(source, services), core=core, services=services)
 
 
@@ -470,7 +488,8 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path, staging: S
 
     services = build_services(agent, reloader)
     follower = _build_follower(agent, staging)
-    backend = build_backend(agent, services, catch_up=follower.catch_up)
+    agent.moves.catch_up = follower.catch_up
+    backend = build_backend(agent, services)
     runtime = socket_path.parent
     console = runtime.with_name(f"{runtime.name}-console")
     jobs = [
@@ -497,8 +516,9 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path, staging: S
         )
         jobs.append(restartable("incidents", incidents.run))
         jobs.append(restartable("sequences", partial(backend.sequences.run, agent.notices.all)))
-        if (returns := agent.client_paths.returns) is not None:
-            jobs.append(restartable("returns", partial(returns.run, backend.reports.unready_reason)))
+        jobs.append(
+            restartable("returns", partial(agent.client_paths.returns.run, backend.reports.unready_reason))
+        )
         connections = ConnectionTracker(agent.context, lambda: agent.kits, agent.report_changed)
         jobs.append(restartable("connections", connections.run))
         jobs.append(restartable("flows", ReplicatedFlows(agent.context, agent.flows).run))
@@ -520,7 +540,9 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path, staging: S
             restartable("unused routes", UnusedRoutes(agent.context, agent.aws).run),
             restartable("missed addresses", missed_addresses.run),
             restartable("store check", partial(agent.store_check.run, agent.readiness.check_soon)),
-            restartable("unfinished commands", UnfinishedCommands(agent.context).run),
+            restartable(
+                "unfinished commands", UnfinishedCommands(agent.context, agent.operations.records).run
+            ),
             restartable("backups", partial(services.backups.run, socket_path)),
             restartable("settings", follower.run),
         ]

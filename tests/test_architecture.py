@@ -456,8 +456,7 @@ HOMES = {
         others=("agent/system/pem.py", "recovery_kits/haproxy/certificates/pem.py"),
     ),
     "checks before a move": Home(
-        r"\bTargetChecks\.|(context|_core)\.(catch_up|check_"
-        r"(target|stop|move|departure|evacuation|successors|operation|outage|findings))\b",
+        r"\bTargetChecks\.|moves\.check_(target|outage|findings)\b",
         "agent/runtime/planned_moves.py",
         others=("agent/runtime/move_targets.py",),  # It implements the checks of the target.
     ),

@@ -277,7 +277,7 @@ class ConfigCoordinator:
             config = await self._reloader.validator.read(request.text, request.name)
         except ConfigRejectedError:  # Every node reports the error below.
             config = context.config
-        if not dry_run and (reason := await context.check_change(config)):
+        if not dry_run and (reason := await self._reloader.check_operations(config)):
             return ChangeResult(Status.REJECTED, reason)
         checks = await self._send(nodes, request, VALIDATE_TIMEOUT_S)
         if refusals := {node: check for node, check in checks.items() if not check.accepted}:

@@ -124,7 +124,10 @@ class Reloader:
         rolling_restart: RollingRestart,
         history: ConfigHistory,
         startup: StartupConfig | None,
+        check_operations: Callable[[Config], Awaitable[str]],
     ) -> None:
+        # Returns the reason why a guided operation forbids a change to a configuration, or "".
+        self.check_operations = check_operations
         self._context, self._target, self._disk, self._source = context, target, disk, context.config.source
         self.validator, self.key_file, self.rolling_restart, self.history = (
             validator,
@@ -295,7 +298,7 @@ class Reloader:
         try:
             await self.validator.check_data_stays(config, allow)
             is_resumed = self.history.pending is not None and self.history.pending.version.text == config.text
-            if not is_resumed and (reason := await self._context.check_change(config)):
+            if not is_resumed and (reason := await self.check_operations(config)):
                 raise ConfigRejectedError(reason)
         except ConfigRejectedError:
             await self.history.check_loaded()  # The coordinator of a starting agent is ready by then.

@@ -82,6 +82,7 @@ from agent.runtime.notice_replication import NoticeReplicator
 from agent.runtime.operations.gate import OperationGate
 from agent.runtime.operations.records import OperationRecords
 from agent.runtime.path_monitor import PathMonitor
+from agent.runtime.planned_moves import PlannedMoves
 from agent.runtime.planned_outages import PlannedOutages
 from agent.runtime.platform import REAL_PLATFORM, Platform
 from agent.runtime.readiness import Readiness
@@ -249,28 +250,7 @@ class Agent:
         self.store_check = StoreCheck(me, state_dir, self.conditions)
         self.operations = self._make_operations(runtime_dir)
         self.readiness = self._make_readiness()
-        self._obstacles = StopObstacles(
-            self.node,
-            lambda: self._kits.kits,
-            rpc=self.rpc,
-            redact=self.redact,
-            list_known=self.operations.list_obstacles,
-        )
-        self._move_targets = MoveTargets(
-            self.node,
-            lambda: self._kits.kits,
-            aws=lambda: self.config.aws,
-            rpc=self.rpc,
-            feed=self.feed,
-            emit=self.notices.add,
-            find_obstacles=self._obstacles.find,
-            redact=self.redact,
-            failed_trials=self.readiness.service.shortfalls,
-            recorded=self.readiness.records.shortfalls,
-            probe_clients=lambda name: self.client_paths.probe_before_move(name),  # noqa: PLW0108 (created later)
-            get_moves=lambda: self.context.moves,
-            describe_unread=self.operations.records.describe_unread,
-        )
+        self._make_move_checks()
         self.context = self._make_context()
         self._kits.share_timer = TimerStamps(self.context).share
         self._kits.protocol_version = lambda: self.context.protocol_version
@@ -278,6 +258,39 @@ class Agent:
             self.context, core=lambda: self.node.context, kits=lambda: self.kits, runtime_dir=runtime_dir
         )
         self._make_probes()
+
+    def _make_move_checks(self) -> None:
+        obstacles = StopObstacles(
+            self.node,
+            lambda: self._kits.kits,
+            rpc=self.rpc,
+            redact=self.redact,
+            list_known=self.operations.list_obstacles,
+        )
+        self.move_targets = MoveTargets(
+            self.node,
+            lambda: self._kits.kits,
+            aws=lambda: self.config.aws,
+            rpc=self.rpc,
+            feed=self.feed,
+            emit=self.notices.add,
+            redact=self.redact,
+            failed_trials=self.readiness.service.shortfalls,
+            recorded=self.readiness.records.shortfalls,
+            probe_clients=lambda name: self.client_paths.probe_before_move(name),  # noqa: PLW0108 (created later)
+            describe_unread=self.operations.records.describe_unread,
+        )
+        self.moves = PlannedMoves(
+            me=self.me,
+            cluster=ClusterView(self.node, self.comm.peer_info),
+            list_hierarchies=lambda: self.config.cluster.hierarchies,
+            operations=self.operations,
+            search_owner=obstacles.find,
+            check_target=self.move_targets.rejection,
+            check_outage=self.move_targets.check_outage,
+            check_findings=self.move_targets.check_findings,
+        )
+        self.bystanders = BystanderSearch(self.node, lambda: self._kits.kits, self.rpc)
 
     def _make_probes(self) -> None:
         self.client_paths = ClientPathMonitor(
@@ -287,6 +300,7 @@ class Agent:
             feed=self.feed,
             redact=self.redact,
             service=self.readiness.service,
+            moves=self.moves,
         )
         self._blocked_ports = BlockedPorts(
             self.context, self.comm, self.client_paths, self._platform.probe_port
@@ -303,16 +317,6 @@ class Agent:
             conditions=self.conditions,
             submit=self.command,
             get_config=lambda: self.config,
-            find_bystanders=BystanderSearch(self.node, lambda: self._kits.kits, self.rpc).find,
-            check_target=self._move_targets.rejection,
-            check_outage=self._move_targets.check_outage,
-            check_findings=self._move_targets.check_findings,
-            host_event_due=self._move_targets.host_event_due,
-            awaits_client_path=lambda name: self.client_paths.is_pending(name),  # noqa: PLW0108 (created later)
-            waive_return=lambda name, node: self.client_paths.waive_return(name, node),  # noqa: PLW0108
-            clear_trials=self.readiness.service.clear_everywhere,
-            find_obstacles=self._obstacles.find,
-            operations=self.operations,
         )
 
     def _make_operations(self, runtime_dir: Path) -> OperationGate:
@@ -457,7 +461,7 @@ class Agent:
             restartable("readiness", self.readiness.run),
             restartable("shortfalls", self.readiness.known.run),
             restartable("file history", self.readiness.application_files.history.run),
-            restartable("switchback", self._move_targets.run),
+            restartable("switchback", partial(self.move_targets.run, self.moves)),
             restartable(
                 "outages", PlannedOutages(self.node, self.history.notices_by_node, self.notices.add).run
             ),

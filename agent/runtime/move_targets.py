@@ -45,8 +45,8 @@ from agent.runtime.move_checks import Check, MoveCause
 from agent.runtime.planned_moves import PlannedMove, PlannedMoves, TargetChecks
 from agent.runtime.readiness_findings import identify_kit_finding
 from agent.runtime.readiness_records import Shortfall
-from agent.runtime.stop_obstacles import Obstacle, find_none
-from agent.runtime.view import ClusterView, running_owner
+from agent.runtime.stop_obstacles import Obstacle
+from agent.runtime.view import running_owner
 from agent.system.clock import boottime_ms
 from agent.system.readiness_checks import CHECKS, KIT_CODES, CheckId, Move, identify
 from recovery_kits.contract import Finding, Kit
@@ -94,24 +94,22 @@ class MoveTargets:
         rpc: PeerRpc,
         feed: Callable[[Batch | RollbackAssessed], None],
         emit: Callable[[Notice], None],
-        find_obstacles: Callable[[Sequence[HierarchyId]], Awaitable[list[Obstacle]]] = find_none,
-        redact: Callable[[str], str] = str,
-        failed_trials: Callable[[HierarchyId], Sequence[Shortfall]] = lambda _name: (),
-        recorded: Callable[[HierarchyId], Sequence[Shortfall]] = lambda _name: (),
-        probe_clients: Callable[[HierarchyId], Awaitable[None]] = lambda _name: asyncio.sleep(0),
-        get_moves: Callable[[], PlannedMoves] | None = None,
-        describe_unread: Callable[[], str] = lambda: "",
+        redact: Callable[[str], str],
+        failed_trials: Callable[[HierarchyId], Sequence[Shortfall]],
+        recorded: Callable[[HierarchyId], Sequence[Shortfall]],
+        probe_clients: Callable[[HierarchyId], Awaitable[None]],
+        describe_unread: Callable[[], str],
     ) -> None:
         self._describe_unread = describe_unread  # See `OperationRecords.describe_unread`.
-        self._get_moves = get_moves or self._make_moves
         self._failed_trials = failed_trials
         self._recorded = recorded
         self._probe_clients = probe_clients  # See `ClientPathMonitor.probe_before_move`.
         self._node, self._kits, self._rpc, self._feed, self._emit = node, kits, rpc, feed, emit
-        self._aws, self._find_obstacles, self._redact = aws, find_obstacles, redact
+        self._aws, self._redact = aws, redact
         self._retry_at = dict[HierarchyId, tuple[tuple[Cause, NodeId], float]]()  # for each checked move
         self._maintenance_number = 0
-        self.host_event_due = asyncio.Event()  # See `ServiceContext`.
+        # Set while a scheduled AWS event leaves no time to wait for the target of a move.
+        self.host_event_due = asyncio.Event()
         rpc.register(CHECK_ACCESS, self._find_problems)
         rpc.register(CHECK_OUTAGE, partial(self._find_problems, only_transient=True))
         rpc.register(CHECK_FAILURES, self._find_failures)
@@ -149,7 +147,7 @@ class MoveTargets:
         reasons = (_describe(node, name, problems) for node, problems in zip(nodes, found, strict=True))
         return "; ".join(reasons) if all(found) else ""
 
-    async def run(self) -> None:
+    async def run(self, moves: PlannedMoves) -> None:
         """Check the targets of the moves that the core wants to start, and of rollbacks, until cancelled."""
         assessments = dict[HierarchyId, asyncio.Task[None]]()
         clearances = dict[HierarchyId, asyncio.Task[None]]()
@@ -167,21 +165,10 @@ class MoveTargets:
                     if name not in clearances and (move := self._poll_move(name)) is not None:
                         due.setdefault(move[0], {})[name] = move[1]
                 for cause, targets in due.items():
-                    clearances |= dict.fromkeys(targets, group.create_task(self._check_moves(cause, targets)))
+                    clearances |= dict.fromkeys(
+                        targets, group.create_task(self._check_moves(moves, cause, targets))
+                    )
                 await asyncio.sleep(POLL_INTERVAL_S)
-
-    def _make_moves(self) -> PlannedMoves:
-        """Return the checks for an instance that has no `ServiceContext`."""
-        return PlannedMoves(
-            me=self._node.state.me,
-            cluster=ClusterView(self._node, dict),
-            list_hierarchies=lambda: self._node.state.cluster.hierarchies,
-            operations=None,
-            search_owner=self._find_obstacles,
-            check_target=self.rejection,
-            check_outage=self.check_outage,
-            check_findings=self.check_findings,
-        )
 
     def _note_repeated_command(self) -> None:
         """Check and report the postponed moves again if the operator has repeated the maintenance command."""
@@ -304,10 +291,15 @@ class MoveTargets:
         if events := tuple(SwitchbackCleared(at, name, cleared) for name, cleared in nodes.items()):
             self._feed(Batch(at, events))
 
-    async def _check_moves(self, cause: Cause, targets: Mapping[HierarchyId, NodeId]) -> None:
+    async def _check_moves(
+        self, moves: PlannedMoves, cause: Cause, targets: Mapping[HierarchyId, NodeId]
+    ) -> None:
         """Clear the moves that pass their checks, and emit a notice when one is first postponed."""
-        obstacles = await self._find_obstacles(list(targets))
-        checks = (self._objection(cause, name, target, obstacles) for name, target in targets.items())
+        obstacles = await moves.search_owner(list(targets))
+        checks = (
+            self._objection(moves, cause, name, target, obstacles=obstacles)
+            for name, target in targets.items()
+        )
         objections = dict(zip(targets, await asyncio.gather(*checks), strict=True))
         for name, text in objections.items():
             if text is not None and name not in self._retry_at:
@@ -317,7 +309,13 @@ class MoveTargets:
         self._clear({name: (targets[name],) for name, text in objections.items() if text is None})
 
     async def _objection(
-        self, cause: Cause, name: HierarchyId, target: NodeId, obstacles: Sequence[Obstacle]
+        self,
+        moves: PlannedMoves,
+        cause: Cause,
+        name: HierarchyId,
+        target: NodeId,
+        *,
+        obstacles: Sequence[Obstacle],
     ) -> Phrase | None:
         """Return the message that postpones a move, or None if the move may start."""
         machine = self._node.context.machines.get(name)
@@ -330,7 +328,7 @@ class MoveTargets:
             force=record is not None and (record.announced or self.host_event_due.is_set()),
             obstacles=[obstacle for obstacle in obstacles if obstacle.about in {name, *tags}],
         )
-        _, failed, reason = await self._get_moves().check(_CAUSES[cause], move)
+        _, failed, reason = await moves.check(_CAUSES[cause], move)
         if failed is None:
             return None
         if failed is Check.OUTAGE:

@@ -64,16 +64,17 @@ class Clearance(NamedTuple):
 
 @dataclass(kw_only=True)
 class PlannedMoves:
-    """Decides whether a planned move may start. `ServiceContext` describes most of the fields."""
+    """Decides whether a planned move may start."""
 
     me: NodeId
     cluster: ClusterView
     list_hierarchies: Callable[[], Sequence[Hierarchy]]
-    operations: OperationGate | None
+    operations: OperationGate
+    # Returns the obstacles to stopping hierarchies of one owner together; see `stop_obstacles`.
     search_owner: Callable[[Sequence[HierarchyId]], Awaitable[list[Obstacle]]]
     check_target: CheckTarget
-    check_outage: CheckPeer
-    check_findings: CheckPeer
+    check_outage: CheckPeer  # Describes the throttling or the outage of AWS that would stall a start.
+    check_findings: CheckPeer  # Returns the findings on a target that postpone a switchback.
     catch_up: CatchUp | None = None  # It is set once the service that copies the settings has been loaded.
 
     async def check(self, cause: MoveCause, move: PlannedMove) -> Clearance:
@@ -116,10 +117,10 @@ class PlannedMoves:
         return await steps[check]()
 
     async def _check_operations(self, move: PlannedMove) -> str:
-        return _join(map(self.operations.check_move, self._affected(move))) if self.operations else ""
+        return _join(map(self.operations.check_move, self._affected(move)))
 
     async def _check_node_operations(self, move: PlannedMove) -> str:
-        return self.operations.check_departure(move.node) if self.operations and move.node else ""
+        return self.operations.check_departure(move.node) if move.node else ""
 
     async def _let_settings_catch_up(self, move: PlannedMove) -> str:
         if self.catch_up is not None:

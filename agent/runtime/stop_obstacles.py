@@ -53,11 +53,6 @@ def describe_certain(obstacles: Iterable[Obstacle]) -> str:
     return f"the stop on the owner would fail: {listed}" if listed else ""
 
 
-async def find_none(_names: Sequence[HierarchyId]) -> list[Obstacle]:
-    """Return no obstacles. This is the default for callers that have no kits to search with."""
-    return []
-
-
 class StopObstacles:
     """Both roles of the search: the node that received the command, and the owner."""
 
@@ -68,7 +63,7 @@ class StopObstacles:
         *,
         rpc: PeerRpc,
         redact: Callable[[str], str],
-        list_known: Callable[[Sequence[HierarchyId]], list[Obstacle]] = lambda _names: [],
+        list_known: Callable[[Sequence[HierarchyId]], list[Obstacle]],
     ) -> None:
         self._list_known = list_known  # Returns the obstacles that need no search.
         self._node, self._kits, self._rpc, self._redact = node, kits, rpc, redact

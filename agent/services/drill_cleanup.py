@@ -29,7 +29,7 @@ from agent.core.phrases import Text, message
 from agent.runtime.context import ServiceContext
 from agent.runtime.move_checks import MoveCause
 from agent.runtime.move_targets import RETRY_INTERVAL_S
-from agent.runtime.planned_moves import PlannedMove
+from agent.runtime.planned_moves import PlannedMove, PlannedMoves
 from agent.runtime.result import REJECTION, Rejection
 from agent.system.document_file import DocumentFile
 from agent.system.stores import StoreKind
@@ -76,8 +76,18 @@ class _Pending:
 class DrillCleanup:
     """Sends undo records to the owners that a drill affects, and executes this node's own records."""
 
-    def __init__(self, context: ServiceContext, fail_resource: Callable[[Tag, Instant, str], None]) -> None:
+    def __init__(
+        self,
+        context: ServiceContext,
+        fail_resource: Callable[[Tag, Instant, str], None],
+        *,
+        moves: PlannedMoves,
+        awaits_client_path: Callable[[HierarchyId], bool],
+    ) -> None:
         self._context, self._fail_resource = context, fail_resource
+        self._moves = moves
+        # Returns whether a client path of a hierarchy that has worked before still lacks a result.
+        self._awaits_client_path = awaits_client_path
         self._pending = dict[HierarchyId, _Pending]()
         self._superseded = set[HierarchyId]()  # The hierarchies whose stored record a request has replaced.
         self._file = DocumentFile(
@@ -144,7 +154,7 @@ class DrillCleanup:
         if now - pending.started_s >= undo.expiry_s:
             return await self._abandon(undo, message("drill-undo-expired"))
         # An earlier switchback would end the trial before a failure of the address is confirmed.
-        has_moved = is_running and register.owner != context.me and not context.awaits_client_path(name)
+        has_moved = is_running and register.owner != context.me and not self._awaits_client_path(name)
         pending.moved_s = (now if pending.moved_s is None else pending.moved_s) if has_moved else None
         # The client measures all hierarchies of a drill before it undoes any.
         if any(
@@ -167,7 +177,7 @@ class DrillCleanup:
             return False
         pending.retry_s = now + context.config.cluster.runs_ms / 1_000
         move = PlannedMove(hierarchy=undo.hierarchy, target=context.me)
-        if (await context.moves.check(MoveCause.DRILL_UNDO, move)).failed:
+        if (await self._moves.check(MoveCause.DRILL_UNDO, move)).failed:
             pending.retry_s = now + RETRY_INTERVAL_S
             return False
         answer = await context.submit(BringInService(hierarchy=undo.hierarchy, node=context.me), undo.user)

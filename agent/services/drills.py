@@ -25,7 +25,7 @@ from agent.core.phrases import Phrase, message
 from agent.i18n import in_english
 from agent.runtime.context import ServiceContext
 from agent.runtime.move_checks import Check, MoveCause
-from agent.runtime.planned_moves import PlannedMove
+from agent.runtime.planned_moves import PlannedMove, PlannedMoves
 from agent.runtime.request_status import Status
 from agent.runtime.result import REJECTION, Rejection, Result
 from agent.services.drill_cleanup import DrillCleanup, Undo
@@ -102,9 +102,12 @@ class DrillOptions:
 class DrillRunner:
     """Sends drill requests to the affected nodes, and injects the faults that are requested of this node."""
 
-    def __init__(self, context: ServiceContext, faults: Faults) -> None:
+    def __init__(
+        self, context: ServiceContext, faults: Faults, *, moves: PlannedMoves, cleanup: DrillCleanup
+    ) -> None:
         self._context, self._faults = context, faults
-        self.cleanup = DrillCleanup(context, faults.fail_resource)
+        self._moves = moves
+        self.cleanup = cleanup
         context.rpc.register(DRILL, self._inject_fault)
 
     async def start(self, event: str, name: str, user: str, options: DrillOptions) -> Result:
@@ -135,7 +138,7 @@ class DrillRunner:
             move = PlannedMove(hierarchy=names[0], target=options.node, force=options.force)
         else:
             return None
-        _, failed, reason = await self._context.moves.check(cause, move)
+        _, failed, reason = await self._moves.check(cause, move)
         if failed is Check.OPERATION:
             return Result.rejected(reason)  # `--force` would not help.
         return Result.rejected(message("drill-target-not-ready", why=reason)) if failed else None

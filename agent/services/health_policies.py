@@ -44,7 +44,7 @@ from agent.pools.health import (
 from agent.pools.reports import PolicyStatus
 from agent.runtime.context import ServiceContext
 from agent.runtime.move_checks import MoveCause
-from agent.runtime.planned_moves import PlannedMove
+from agent.runtime.planned_moves import PlannedMove, PlannedMoves
 from agent.runtime.result import Rejection, Result
 from agent.services.approvals import PendingTask, Task, task_number
 from agent.services.policy_sampler import PolicySampler, Sample
@@ -312,9 +312,11 @@ class HierarchyHealth:
         usage_meter: UsageMeter,
         restart: Callable[[RestartRequested], None],
         *,
+        moves: PlannedMoves,
         sampler: PolicySampler | None = None,
     ) -> None:
         self.sampler = sampler
+        self._moves = moves
         self._usage_meter, self._restart = usage_meter, restart
         self._context, self._monitor = (
             context,
@@ -373,7 +375,7 @@ class HierarchyHealth:
         expires_s, problem = self._target_checks.get(subject.name, (0.0, ""))
         if context.clock.monotonic() >= expires_s:
             move = PlannedMove(hierarchy=subject.name, target=target)
-            problem = (await context.moves.check(MoveCause.HEALTH_PROPOSAL, move)).reason
+            problem = (await self._moves.check(MoveCause.HEALTH_PROPOSAL, move)).reason
             self._target_checks[subject.name] = context.clock.monotonic() + TARGET_CHECK_INTERVAL_S, problem
         return Rejection(problem) if problem else None
 
@@ -391,7 +393,7 @@ class HierarchyHealth:
         if target is None:
             return Rejection(message("no-switchover-target", name=subject.name))
         move = PlannedMove(hierarchy=subject.name, target=target)
-        if reason := (await self._context.moves.check(MoveCause.HEALTH_MOVE, move)).reason:
+        if reason := (await self._moves.check(MoveCause.HEALTH_MOVE, move)).reason:
             return Rejection(reason)
         response = await self._context.submit(BringInService(hierarchy=subject.name, node=target))
         return None if response.accepted else Rejection(response.text)

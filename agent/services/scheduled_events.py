@@ -24,7 +24,7 @@ from agent.core.phrases import Phrase, message
 from agent.i18n import in_english
 from agent.runtime.context import ServiceContext
 from agent.runtime.move_checks import MoveCause
-from agent.runtime.planned_moves import PlannedMove
+from agent.runtime.planned_moves import PlannedMove, PlannedMoves
 from agent.runtime.result import Result
 from agent.services.approvals import PendingTask, Task, task_number
 from agent.system.blocking import BlockingRunner
@@ -58,7 +58,12 @@ class ScheduledEventMonitor:
         self,
         context: ServiceContext,
         read: Callable[[], tuple[Announcement, ...]] = read_announcements,
+        *,
+        moves: PlannedMoves,
+        host_event_due: asyncio.Event,
     ) -> None:
+        self._moves = moves
+        self._host_event_due = host_event_due  # See `MoveTargets`.
         self._context, self._read = context, read
         self._metadata = BlockingRunner("the metadata service", timeout_s=METADATA_TIMEOUT_S, max_pending=1)
         self._file = DocumentFile(
@@ -110,9 +115,9 @@ class ScheduledEventMonitor:
             if event.id not in self._decisions:
                 await self._report(event)
         if any(now >= event.begins - LAST_CHANCE_S for event in self._due_events(now)):
-            self._context.host_event_due.set()  # An operator's maintenance may be waiting for its target.
+            self._host_event_due.set()  # An operator's maintenance may be waiting for its target.
         else:
-            self._context.host_event_due.clear()
+            self._host_event_due.clear()
         if not await self._postpone_move(now):
             await self._update_maintenance(now)
 
@@ -130,7 +135,7 @@ class ScheduledEventMonitor:
         ]
         has_time = now < min(starts, default=now) - LAST_CHANCE_S
         move = PlannedMove(node=self._context.me, force=not has_time)
-        problem = (await self._context.moves.check(MoveCause.SCHEDULED_EVENT, move)).reason if starts else ""
+        problem = (await self._moves.check(MoveCause.SCHEDULED_EVENT, move)).reason if starts else ""
         if problem:
             self._context.conditions.set(Kind.ANNOUNCED, "move", message("announced-postponed", why=problem))
         else:

@@ -87,7 +87,8 @@ class _Handover(msgspec.Struct, frozen=True):
 class UnfinishedCommands:
     """Keeps a condition for each hierarchy whose command must be repeated on this node."""
 
-    def __init__(self, context: ServiceContext) -> None:
+    def __init__(self, context: ServiceContext, records: OperationRecords) -> None:
+        self._records = records
         self._context, self._disk = context, DiskRunner(DISK_TIMEOUT_S)
         self._found = dict[str, str]()
         self._recalled = dict[str, str]()  # The ID of the run for which each hierarchy was moved back.
@@ -97,22 +98,18 @@ class UnfinishedCommands:
         while True:
             with suppress(OSError):  # The conditions stay as they are. The store check reports the disk.
                 await self.check()
-            if gate := self._context.operations:
-                for record in gate.records.list_open():
-                    await self._recall(gate.records, record)
+            for record in self._records.list_open():
+                await self._recall(record)
             await self._await_change()
 
     async def _await_change(self) -> None:
         """Wait for the next periodic check, or for a record that changes the result."""
-        event = asyncio.Event()
-        if gate := self._context.operations:
-            event = gate.records.progressed if self._found else gate.records.interrupted
+        event = self._records.progressed if self._found else self._records.interrupted
         with suppress(TimeoutError):
             async with asyncio.timeout(INTERVAL_S if self._found else IDLE_INTERVAL_S):
                 await event.wait()
-        if gate:
-            gate.records.progressed.clear()
-            gate.records.interrupted.clear()
+        self._records.progressed.clear()
+        self._records.interrupted.clear()
 
     async def check(self) -> None:
         """Read the journals once, and update the conditions. Raise OSError if the disk fails."""
@@ -126,12 +123,11 @@ class UnfinishedCommands:
             if {config.resources[resource.tag].kit for resource in spec.resources} == {"mirror", "filesystem"}
         ]:
             found = await self._disk.run(lambda: _read_retirements(context.state_dir, only_storage)) | found
-        if gate := context.operations:
-            found = {name: command for name, command in found.items() if not gate.records.is_locked(name)}
-            handovers = {name: item for name, item in handovers.items() if not gate.records.is_locked(name)}
-            for name in list(found):
-                if await self._discard_journal(gate.records, name):
-                    del found[name]
+        found = {name: command for name, command in found.items() if not self._records.is_locked(name)}
+        handovers = {name: item for name, item in handovers.items() if not self._records.is_locked(name)}
+        for name in list(found):
+            if await self._discard_journal(name):
+                del found[name]
         for name, handover in handovers.items():
             if name in configured and handover.directories:
                 with suppress(OSError):  # `kage ready` reports a missing mount point.
@@ -147,7 +143,7 @@ class UnfinishedCommands:
             context.conditions.set(Kind.COMMAND_UNFINISHED, name, text, hierarchy=hierarchy)
         self._found = found
 
-    async def _recall(self, records: OperationRecords, record: OperationRecord) -> None:
+    async def _recall(self, record: OperationRecord) -> None:
         """Request the hierarchy of an interrupted run once, if its owner may not start the units."""
         context = self._context
         name = HierarchyId(record.hierarchy)
@@ -158,15 +154,17 @@ class UnfinishedCommands:
         owner = context.cluster.owner_of(name)
         if owner not in context.cluster.alive_peers():
             return
-        silent = await records.synchronize(RECHECK_TIMEOUT_S)  # The run may have been abandoned elsewhere.
-        if not silent and record in records.list_open(name):
+        silent = await self._records.synchronize(
+            RECHECK_TIMEOUT_S
+        )  # The run may have been abandoned elsewhere.
+        if not silent and record in self._records.list_open(name):
             response = await context.submit(BringInService(hierarchy=name, node=context.me))
             if response.accepted:
                 self._recalled[name] = record.id
 
-    async def _discard_journal(self, records: OperationRecords, name: str) -> bool:
+    async def _discard_journal(self, name: str) -> bool:
         """Delete the journal of an abandoned run that has nothing to undo, and return whether it is gone."""
-        record = records.find_own(name)
+        record = self._records.find_own(name)
         if record is None or (record.kind, record.state) != (ADD_DIRECTORY, "abandoned") or record.withheld:
             return False
         path = move_journal_path(self._context.state_dir, name)
@@ -179,7 +177,7 @@ class UnfinishedCommands:
 
         def discard() -> bool:
             if is_live_copy():  # Locking for a journal that stays could make its repetition fail.
-                with records.lock(name):
+                with self._records.lock(name):
                     if is_live_copy():
                         path.unlink()
             return not path.exists()

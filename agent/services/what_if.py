@@ -8,7 +8,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -25,7 +25,7 @@ from agent.plan.outcome import HierarchyOutcome, simulate_incident
 from agent.plan.simulation import ClusterSimulation, Snapshot
 from agent.runtime.context import ServiceContext
 from agent.runtime.move_checks import MoveCause
-from agent.runtime.planned_moves import PlannedMove
+from agent.runtime.planned_moves import PlannedMove, PlannedMoves
 from agent.runtime.stop_obstacles import Obstacle
 from agent.storage.notice_log import LoggedNotice
 from agent.system.timeslice import run_in_slices
@@ -63,12 +63,17 @@ class IncidentSimulator:
         context: ServiceContext,
         notices: Callable[[], Mapping[str, Sequence[LoggedNotice]]],
         incarnation: int,
+        *,
+        moves: PlannedMoves,
+        find_bystanders: Callable[[HierarchyId], Awaitable[list[Bystander]]],
     ) -> None:
         """Register the RPC handler that serves this node's state.
 
         `notices` returns each node's notices, from which the durations of actions are estimated.
         """
         self._context, self._notices, self._incarnation = context, notices, incarnation
+        self._moves = moves
+        self._find_bystanders = find_bystanders
         self._lock = asyncio.Lock()  # Only one simulation runs at a time.
         context.rpc.register(STATE, self._handle_state)
 
@@ -89,20 +94,20 @@ class IncidentSimulator:
             return ""
         cause, move = planned
         # A plan shows the obstacles on the owner separately, so they must not end the checks.
-        return (await self._context.moves.check(cause, replace(move, obstacles=()))).reason
+        return (await self._moves.check(cause, replace(move, obstacles=()))).reason
 
     async def find_obstacles(self, incident: Incident) -> list[Obstacle]:
         """Return the obstacles on the owner that a real planned move would find."""
         planned = _planned_move(incident)
-        return [] if planned is None else await self._context.moves.find_obstacles(*planned)
+        return [] if planned is None else await self._moves.find_obstacles(*planned)
 
     async def stop_obstacles(self, name: HierarchyId) -> list[Obstacle]:
         """Return the obstacles to stopping one hierarchy on its owner."""
-        return await self._context.find_obstacles([name])
+        return await self._moves.search_owner([name])
 
     async def find_bystanders(self, name: HierarchyId) -> tuple[NodeId | None, list[Bystander]]:
         """Return the owner of a hierarchy, and the other processes there that its stop will terminate."""
-        return self._context.cluster.owner_of(name), await self._context.find_bystanders(name)
+        return self._context.cluster.owner_of(name), await self._find_bystanders(name)
 
     async def _snapshots(self) -> dict[NodeId, Snapshot]:
         peers = self._context.cluster.alive_peers()

@@ -82,6 +82,6 @@ def test_guided_command_is_refused() -> None:
         record = OperationRecord(
             id="run", kind=PROTECT, hierarchy="shop", node="a", command="kage protect", user="root"
         )
-        assert REFUSAL in await cluster["a"].call(cluster["a"].agent.context.operations.records.put(record))
+        assert REFUSAL in await cluster["a"].call(cluster["a"].agent.operations.records.put(record))
 
     simulate(scenario)

@@ -210,7 +210,7 @@ def test_maintenance_keeps_service_running_while_aws_throttles_target(findings, 
         if end == "recovery":  # A denial that no start depends on would never end.
             findings["b"] = [Finding("DescribeInternetGateways is denied", "grant it", access=True)]
         elif end == "scheduled event":
-            cluster["a"].agent.context.host_event_due.set()
+            cluster["a"].agent.move_targets.host_event_due.set()
         else:
             await cluster["a"].shut_down()
         await cluster.until(lambda: cluster.hosts_running("app-db") == ["b"], 25, what="the move")

@@ -183,7 +183,7 @@ def test_stop_during_checks_is_not_reversed(probes, monkeypatch):
 
         probes["a"] = Check.failed("timed out")
         await succeed(cluster, "switchover", "--no-wait")
-        monkeypatch.setattr(cluster["b"].agent.context.moves, "check_target", check_slowly)
+        monkeypatch.setattr(cluster["b"].agent.moves, "check_target", check_slowly)
         await cluster.until(lambda: checking)
         await succeed(cluster, "stop", "app")
         await asyncio.sleep(10)

@@ -89,14 +89,14 @@ async def test_only_missing_access_rejects_target(tmp_path: Path, text: str, fin
         )
         findings["b"] = [NO_RESPONSE]
         reason = "b is not ready to take over app: web: EC2 did not respond"
-        assert await a.agent.context.check_target(NAME, PEER) == reason
-        assert await b.agent.context.check_target(NAME, PEER) == reason
+        assert await a.agent.moves.check_target(NAME, PEER) == reason
+        assert await b.agent.moves.check_target(NAME, PEER) == reason
         loss = PlannedMove(node=ME, obstacles=())
-        assert (await b.agent.context.moves.check(MoveCause.NODE_LOSS_PLAN, loss)).reason == reason
-        assert await a.agent.context.check_target(NAME, ME) == ""
-        assert await a.agent.context.check_target(NAME, NodeId("unknown")) == ""
+        assert (await b.agent.moves.check(MoveCause.NODE_LOSS_PLAN, loss)).reason == reason
+        assert await a.agent.moves.check_target(NAME, ME) == ""
+        assert await a.agent.moves.check_target(NAME, NodeId("unknown")) == ""
         findings["b"] = [Finding("the volume is deleted with its instance", "retain it")]
-        assert await a.agent.context.check_target(NAME, PEER) == ""
+        assert await a.agent.moves.check_target(NAME, PEER) == ""
 
 
 @on_loop
@@ -221,7 +221,7 @@ async def test_unproved_access_is_named_and_blocks_nothing(
         assert check.unproved == ["web: 5 tables are not dry-run (switch over)"]
         assert "web" not in [shortfall.about for shortfall in check.shortfalls]
         assert check.unproved[0] in notices_of_kind(b.agent, "standby-ready")[-1].notice.text
-        assert await a.agent.context.check_target(NAME, PEER) == ""
+        assert await a.agent.moves.check_target(NAME, PEER) == ""
         kits = b.agent._kits.kits
         assert await blocking_findings(b.node_context.state.cluster, kits, kits, ()) == []
 
@@ -254,7 +254,7 @@ async def test_check_that_times_out_is_repeated_with_growing_timeouts(
     async with running_pair(tmp_path, text) as (a, _):
         await until_b_stands_by(a)
         monkeypatch.setattr(GenericKit, "validate", validate)
-        assert await a.agent.context.check_target(NAME, PEER) == ""
+        assert await a.agent.moves.check_target(NAME, PEER) == ""
         assert [budget_s > 2 for budget_s in budgets_s] == [True, True]
 
 

@@ -12,9 +12,8 @@ from agent.core.ids import NodeId
 from agent.core.messages import BringInService
 from agent.plan.incidents import NodeLost
 from agent.runtime import move_targets, stop_obstacles
-from agent.runtime.context import ServiceContext
 from agent.runtime.move_checks import MoveCause
-from agent.runtime.planned_moves import PlannedMove
+from agent.runtime.planned_moves import PlannedMove, PlannedMoves
 from recovery_kits.generic import GenericKit
 from tests.runtime.test_move_targets import move_to_b, runs
 from tests.support.in_process_agent import ME, NAME, PEER, notices_of_kind, write_config
@@ -27,10 +26,10 @@ NODES = 'nodes = ["a", "b"]\n'
 SWITCHBACK = f'{NODES}switchback = "automatic"\nswitchback_after = "100ms"\n'
 
 
-async def check_move(context: ServiceContext, target: NodeId) -> str:
+async def check_move(moves: PlannedMoves, target: NodeId) -> str:
     """Return the reason against a switchover to `target` that its plan reports, or ""."""
     move = PlannedMove(hierarchy=NAME, target=target)
-    return (await context.moves.check(MoveCause.SWITCHOVER_PLAN, move)).reason
+    return (await moves.check(MoveCause.SWITCHOVER_PLAN, move)).reason
 
 
 @pytest.fixture
@@ -45,8 +44,8 @@ async def test_missing_remove_script_prevents_planned_moves_only(tmp_path: Path,
     async with running_pair(tmp_path, text) as (a, b):
         await until_b_stands_by(a)
         for node in (a, b):
-            assert f"web: {tmp_path}/stop is missing" in await check_move(node.agent.context, PEER)
-            assert await check_move(node.agent.context, ME) == ""
+            assert f"web: {tmp_path}/stop is missing" in await check_move(node.agent.moves, PEER)
+            assert await check_move(node.agent.moves, ME) == ""
             assert await node.services.planner.find_obstacles(NodeLost(ME)) == []
         for event, name in (("in-service", NAME), ("leave", ME), ("resource-failed", "db")):
             assert (
@@ -54,14 +53,14 @@ async def test_missing_remove_script_prevents_planned_moves_only(tmp_path: Path,
                 in (await b.services.drills.start(DrillWanted(event=event, name=name), "")).text
             )
         (tmp_path / "stop").symlink_to("/bin/true")
-        assert await check_move(b.agent.context, PEER) == ""
+        assert await check_move(b.agent.moves, PEER) == ""
 
 
 @on_loop
 async def test_working_force_remove_script_leaves_no_obstacle(tmp_path: Path, text: str) -> None:
     async with running_pair(tmp_path, f'{text}force_remove = "/bin/true"\n') as (a, b):
         await until_b_stands_by(a)
-        assert await check_move(b.agent.context, PEER) == ""
+        assert await check_move(b.agent.moves, PEER) == ""
         await move_to_b(a, b)
 
 
@@ -73,8 +72,8 @@ async def test_hung_search_prevents_nothing(
     monkeypatch.setattr(stop_obstacles, "SEARCH_TIMEOUT_S", 0.05)
     async with running_pair(tmp_path, text) as (a, b):
         await until_b_stands_by(a)
-        assert "timed out" in (await b.agent.context.find_obstacles([NAME]))[0].problem
-        assert await check_move(b.agent.context, PEER) == ""
+        assert "timed out" in (await b.agent.moves.search_owner([NAME]))[0].problem
+        assert await check_move(b.agent.moves, PEER) == ""
 
 
 @on_loop

@@ -23,7 +23,14 @@ from agent.services.health_policies import HierarchyHealth
 from agent.services.policy_sampler import PolicySampler
 from recovery_kits.contract import CommandFailed
 from tests.core.reference import GROUPWARE, A, B, running
-from tests.support.services import FakeClock, NoConsumption, SimulatedView, make_config, make_context
+from tests.support.services import (
+    FakeClock,
+    NoConsumption,
+    SimulatedView,
+    make_config,
+    make_context,
+    make_moves,
+)
 
 MINUTE_MS = 60_000
 LEAK = Policy(
@@ -88,11 +95,14 @@ class LeakingCluster:
             clock=clock,
             cluster=view,
             submit=command,
-            check_target=check_target,
             emit=lambda _kind, _severity, text: self.notices.append(in_english(text)),
         )
         return HierarchyHealth(
-            context, Leak(), feed, sampler=PolicySampler(context, Leak(), self._run_program)
+            context,
+            Leak(),
+            feed,
+            moves=make_moves(context, check_target),
+            sampler=PolicySampler(context, Leak(), self._run_program),
         )
 
     async def _run_program(self, *_argv: str, env: Any) -> str:

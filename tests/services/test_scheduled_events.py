@@ -30,10 +30,16 @@ class NodeHarness:
         self.world: World = running()
         self.desk = ServiceHost(self.world, A, {}, state_dir, wants)
         self.announced: tuple[Announcement, ...] = (RETIREMENT,)
+        self.host_event_due = asyncio.Event()
         self.start_service()
 
     def start_service(self) -> None:
-        self.watch = ScheduledEventMonitor(self.desk.context, lambda: self.announced)
+        self.watch = ScheduledEventMonitor(
+            self.desk.context,
+            lambda: self.announced,
+            moves=self.desk.moves,
+            host_event_due=self.host_event_due,
+        )
         self.tasks = Approvals(self.desk.context, self.watch.pending_tasks)
 
     def poll(self, at: float) -> None:
@@ -129,7 +135,7 @@ def test_move_waits_until_target_is_ready_or_event_is_imminent(
 
 def test_imminent_event_ends_wait_for_target_until_aws_drops_it(tmp_path: Path) -> None:
     machine = NodeHarness(tmp_path, "move")
-    is_due = machine.watch._context.host_event_due.is_set
+    is_due = machine.host_event_due.is_set
     machine.poll(AT - LAST_CHANCE_S - 1)
     assert not is_due()
     machine.poll(AT - LAST_CHANCE_S)

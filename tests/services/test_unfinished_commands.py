@@ -43,7 +43,7 @@ async def test_journal_of_protect_makes_the_service_unknown_only_while_no_comman
 ) -> None:
     journal = json.loads(recorded("05dac57c", "formats.json")["protect journal"]["sample"])
     async with running_node(tmp_path, ME, text) as node:
-        watcher = UnfinishedCommands(node.agent.context)
+        watcher = UnfinishedCommands(node.agent.context, node.agent.operations.records)
         write(move_journal_path(node.agent.state_dir, NAME), json.dumps(journal | {"command": COMMAND}))
         await watcher.check()
         assert unfinished(node) == [], "systemd may be about to repeat the command"
@@ -66,7 +66,7 @@ async def test_committed_journal_is_reported_only_if_it_adds_directories(tmp_pat
         application["directories"][0]["tag"] = tag
         application["units"] = [application["units"][0] | {"tag": tag}] if adds_units else []
         write(move_journal_path(node.agent.state_dir, NAME), json.dumps(journal))
-        watcher = UnfinishedCommands(node.agent.context)
+        watcher = UnfinishedCommands(node.agent.context, node.agent.operations.records)
         await watcher.check()
         await watcher.check()
         assert bool(unfinished(node)) != adds_units
@@ -93,7 +93,10 @@ async def test_handover_of_unprotect_counts_only_if_its_attempt_is_unfinished(
     async with running_node(tmp_path / "a", ME, text + RECEIPT) as node:
         context = node.agent.context
         monkeypatch.setattr(context.cluster, "register", {NAME: Mock(held=held, term=term)}.get)
-        watcher, handover = UnfinishedCommands(context), {"receipt": {"id": attempt}, "term": 1}
+        watcher, handover = (
+            UnfinishedCommands(context, node.agent.operations.records),
+            {"receipt": {"id": attempt}, "term": 1},
+        )
         path = write(node.agent.state_dir / "unprotect" / f"{name}.json", json.dumps(handover))
         await watcher.check()
         await watcher.check()
@@ -109,7 +112,7 @@ async def test_mount_point_of_a_dead_unprotect_is_created_again(tmp_path, text) 
     point = tmp_path / "data"
     handover = {"receipt": {"id": "1"}, "directories": [{"target": str(point)}]}
     async with running_node(tmp_path / "a", ME, text) as node:
-        watcher = UnfinishedCommands(node.agent.context)
+        watcher = UnfinishedCommands(node.agent.context, node.agent.operations.records)
         write(node.agent.state_dir / "unprotect" / f"{NAME}.json", json.dumps(handover))
         await watcher.check()
         assert point.is_dir()
@@ -118,7 +121,7 @@ async def test_mount_point_of_a_dead_unprotect_is_created_again(tmp_path, text) 
 @on_loop
 async def test_damaged_journal_is_reported_too(tmp_path, text) -> None:
     async with running_node(tmp_path, ME, text) as node:
-        watcher = UnfinishedCommands(node.agent.context)
+        watcher = UnfinishedCommands(node.agent.context, node.agent.operations.records)
         write(move_journal_path(node.agent.state_dir, NAME), "")
         await watcher.check()
         await watcher.check()
@@ -141,7 +144,10 @@ async def test_standalone_database_is_reported_from_its_retirement_until_it_is_a
     server = Server(
         kit=kit, unit="db.service", data=str(tmp_path), config=None, port=1, listens_everywhere=True
     )
-    watcher, record = UnfinishedCommands(context), move_record_path(tmp_path, NAME)
+    watcher, record = (
+        UnfinishedCommands(context, Mock(is_locked=lambda _name: False, find_own=lambda _name: None)),
+        move_record_path(tmp_path, NAME),
+    )
     write(record, msgspec.json.encode(server).decode())
     assert await commands("mirror", "filesystem") == [], "the original still starts"
     write(Move(server=server, target=tmp_path, record=record).retired, "")

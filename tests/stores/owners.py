@@ -161,7 +161,7 @@ OWNERS = {
     StoreKind.POOLS: Owner(encode_sample("pools.json"), StateReplicator, lambda owner: owner.state.pools),
     StoreKind.DRILL_UNDO: Owner(
         encode_sample("drill undo records"),
-        lambda context: DrillCleanup(context, Mock()),
+        lambda context: DrillCleanup(context, Mock(), moves=Mock(), awaits_client_path=Mock()),
         lambda owner: owner._pending,
         lambda owner: owner._file.load(),
     ),

@@ -13,7 +13,7 @@ from agent.core.messages import Command
 from agent.core.phrases import Text
 from agent.i18n import in_english
 from tests.simulated.world import World
-from tests.support.services import SimulatedView, Unavailable, make_config, make_context, reraise
+from tests.support.services import SimulatedView, Unavailable, make_config, make_context, make_moves, reraise
 
 
 class _DirectRpc(PeerRpc):
@@ -53,8 +53,8 @@ class ServiceHost:
             cluster=SimulatedView(world, me),
             emit=self._emit,
             submit=self._submit,
-            check_target=self._check_target,
         )
+        self.moves = make_moves(self.context, self._check_target)
         self.target_problem = ""  # The reason why no peer is ready to take over from this node.
         hosts[me] = self
 

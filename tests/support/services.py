@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NoReturn
+from unittest.mock import AsyncMock, Mock
 
 from agent.config.model import AwsSetup, Config, SelfFence
 from agent.core.context import NodeContext
@@ -14,6 +15,7 @@ from agent.core.model import Cluster, Hierarchy
 from agent.executor.kit_conditions import ResourceConditions
 from agent.executor.usage import UsageMeter
 from agent.runtime.context import Emit, ServiceContext
+from agent.runtime.planned_moves import CheckTarget, PlannedMoves
 from agent.runtime.view import ClusterView
 from agent.system.clock import Clock
 from agent.system.conditions import Conditions
@@ -65,12 +67,26 @@ def make_context(me: str, config: Config | None = None, **fields: Any) -> Servic
     """Return a context that provides the system clock, `config` and `fields`, and nothing else."""
     active = config or make_config()
     defaults: dict[str, Any] = {
-        **dict.fromkeys(("state_dir", "rpc", "cluster", "emit", "submit", "check_target"), Unavailable()),
+        **dict.fromkeys(("state_dir", "rpc", "cluster", "emit", "submit"), Unavailable()),
         "clock": Clock(),
         "get_config": lambda: active,
     }
     defaults["conditions"] = make_conditions(fields.get("emit", defaults["emit"]))
     return ServiceContext(me=NodeId(me), **(defaults | fields))
+
+
+def make_moves(context: ServiceContext, check_target: CheckTarget) -> PlannedMoves:
+    """Return checks before a planned move in which only `check_target` can find a problem."""
+    return PlannedMoves(
+        me=context.me,
+        cluster=context.cluster,
+        list_hierarchies=lambda: context.config.cluster.hierarchies,
+        operations=Mock(**{"check_move.return_value": "", "check_departure.return_value": ""}),
+        search_owner=AsyncMock(return_value=[]),
+        check_target=check_target,
+        check_outage=AsyncMock(return_value=""),
+        check_findings=AsyncMock(return_value=""),
+    )
 
 
 class FakeClock(Clock):

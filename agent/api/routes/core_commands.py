@@ -18,7 +18,7 @@ from agent.core.phrases import Text, message
 from agent.runtime.context import ServiceContext
 from agent.runtime.move_checks import Check, MoveCause
 from agent.runtime.operations.records import OperationRecords
-from agent.runtime.planned_moves import CatchUp, Clearance, PlannedMove
+from agent.runtime.planned_moves import Clearance, PlannedMove, PlannedMoves
 from agent.runtime.result import Result
 
 # The request is whether the caller starts everything, and the response whether the opposite was cancelled.
@@ -29,30 +29,27 @@ class CoreCommands:
     """Submits operator commands to the core. This is the API's only way to change the core's state."""
 
     def __init__(
-        self, context: ServiceContext, depart: Callable[[Departing], None], catch_up: CatchUp | None = None
+        self,
+        context: ServiceContext,
+        depart: Callable[[Departing], None],
+        *,
+        moves: PlannedMoves,
+        records: OperationRecords,
+        clear_trials: Callable[[HierarchyId], Awaitable[list[NodeId]]],
+        waive_return: Callable[[HierarchyId, NodeId], Awaitable[str]],
     ) -> None:
         self._context, self._depart = context, depart
-        if catch_up is not None:
-            context.moves.catch_up = catch_up
+        self._moves = moves
+        self.records = records  # The records of the guided operations.
+        # Clears the failed trials of a hierarchy on all reachable nodes, and returns those that had one.
+        self.clear_trials = clear_trials
+        # Keeps a forced move to a node from being reversed. Returns the reason why that has failed, or "".
+        self.waive_return = waive_return
 
     async def command(self, command: Command) -> AnswerReport:
         """Submit a command to the core. An accepted command has started, but may not have finished yet."""
         answer = await self._context.submit(command, current_caller())
         return AnswerReport(accepted=answer.accepted, text=answer.text, timed_out=answer.timed_out or UNSET)
-
-    @property
-    def records(self) -> OperationRecords:
-        """Return the records of the guided operations."""
-        assert self._context.operations is not None
-        return self._context.operations.records
-
-    async def clear_trials(self, name: HierarchyId) -> list[NodeId]:
-        """Clear the failed trials of a hierarchy on all reachable nodes, and return those that had one."""
-        return await self._context.clear_trials(name)
-
-    async def waive_return(self, name: HierarchyId, node: NodeId) -> str:
-        """Keep a forced move to `node` from being reversed. Return the reason why that has failed, or ""."""
-        return await self._context.waive_return(name, node)
 
     def on_sequence(self, handler: Callable[[bool], Awaitable[bool]]) -> None:
         """Register the handler for a peer's `announce_sequence`."""
@@ -75,7 +72,7 @@ class CoreCommands:
         """Run the checks before a planned move or stop. A move without a subject empties this node."""
         if move.hierarchy is None and move.node is None:
             move = replace(move, node=self._context.me)
-        clearance = await self._context.moves.check(cause, move)
+        clearance = await self._moves.check(cause, move)
         # The operation refuses the command itself, without the advice to use --force.
         return Clearance(clearance.target) if clearance.failed is Check.OPERATION else clearance
 

@@ -41,6 +41,7 @@ from agent.runtime.client_paths.returns import MoveReturns
 from agent.runtime.client_paths.targets import Target, find_targets
 from agent.runtime.client_paths.verified import PathKey, VerifiedPaths
 from agent.runtime.context import ServiceContext
+from agent.runtime.planned_moves import PlannedMoves
 from agent.runtime.service_records import Probe, ServiceRecords
 from agent.runtime.view import running_owner
 from recovery_kits.contract import Check, Finding, Kit, ServesClients
@@ -91,7 +92,8 @@ class ClientPathMonitor:
         *,
         feed: Callable[[ClientPathsProbed], None],
         redact: Callable[[str], str],
-        service: ServiceRecords | None = None,
+        service: ServiceRecords,
+        moves: PlannedMoves,
     ) -> None:
         self._context, self._node, self._get_kits = context, node, get_kits
         self._feed, self._redact, self._service = feed, redact, service
@@ -102,12 +104,8 @@ class ClientPathMonitor:
         self._changed, self._start_lock = asyncio.Event(), asyncio.Lock()
         self._inputs: object = None
         self._obstacles: Sequence[Finding] = ()
-        self.returns = (
-            None
-            if service is None
-            else MoveReturns(
-                context, node, service, failed_probes=self._failed_probes, on_decided=self._changed.set
-            )
+        self.returns = MoveReturns(
+            context, node, service, moves, failed_probes=self._failed_probes, on_decided=self._changed.set
         )
 
     def set_obstacles(self, obstacles: Sequence[Finding]) -> None:
@@ -116,12 +114,12 @@ class ClientPathMonitor:
 
     async def waive_return(self, name: HierarchyId, target: NodeId) -> str:
         """Keep a forced move from being reversed. Return the reason why that has failed, or ""."""
-        return await self.returns.waive(name, target) if self.returns is not None else ""
+        return await self.returns.waive(name, target)
 
     async def probe_before_move(self, name: HierarchyId) -> None:
         """Probe a hierarchy that may be about to move here, because a fault may be newer than all results."""
         machine = self._node.context.machines.get(name)
-        if machine is None or self.returns is None:
+        if machine is None:
             return
         me = self._context.me
         remote = (path for path in self._paths(machine.spec) if path.key.remote and not path.in_restart)
@@ -142,8 +140,7 @@ class ClientPathMonitor:
         inputs = (self._context.config.digest, state.published, peers, self._verified.is_read)
         if inputs != self._inputs:
             self._changed.set()
-            if self.returns is not None:
-                self.returns.note_arrivals()
+            self.returns.note_arrivals()
             if self._is_on_trial():  # The next step may already move the hierarchy away.
                 self._record_service()
         self._inputs = inputs
@@ -214,8 +211,7 @@ class ClientPathMonitor:
             if report is not None and report.result in {OK, FAILED, PENDING} and not path.in_restart:
                 key = _baseline_key(path)
                 answers[key] = report.result == OK and path not in self._failing and key not in failed
-        if self.returns is not None:
-            self.returns.observe(name, answers, self._verified.keys)
+        self.returns.observe(name, answers, self._verified.keys)
 
     async def _fails_now(self, path: _Path) -> bool:
         if (kit := self._get_kits().get(path.target.tag)) is None:
@@ -246,14 +242,14 @@ class ClientPathMonitor:
     def _is_on_trial(self) -> bool:
         """Return whether this node runs a hierarchy with an address, and has not passed its trial yet."""
         service = self._service
-        return service is not None and any(
+        return any(
             not service.has_passed(spec.name) and any(resource.is_address for resource in spec.resources)
             for spec in self._running_here()
         )
 
     def _record_service(self) -> None:
         """Report the failed paths to this node, and the hierarchies that answer on it."""
-        if self._service is None or self.returns is None or not self._verified.is_read:
+        if not self._verified.is_read:
             return
         answering = dict[HierarchyId, bool]()
         for spec in self._running_here():
@@ -295,7 +291,7 @@ class ClientPathMonitor:
         for kind in (Kind.CLIENT_PATH_FAILED, Kind.CLIENT_PATH_UNKNOWN):
             self._context.conditions.retain(kind, {path.subject for path in self._results})
         results = tuple(
-            replace(report, returns_to=self.returns.target(path.hierarchy) if self.returns else None)
+            replace(report, returns_to=self.returns.target(path.hierarchy))
             for path, report in self._results.items()
         )
         if results != self._node.state.client_paths:

@@ -30,7 +30,7 @@ from agent.core.policy.reachability import allows_switchback
 from agent.runtime.client_paths.verified import PathKey
 from agent.runtime.context import ServiceContext
 from agent.runtime.move_checks import MoveCause
-from agent.runtime.planned_moves import PlannedMove
+from agent.runtime.planned_moves import PlannedMove, PlannedMoves
 from agent.runtime.service_records import Probe, ServiceRecords
 from agent.system.blocking import BlockingRunner
 from recovery_kits.linux.answer_watch import AnswerWatch
@@ -75,11 +75,13 @@ class MoveReturns:
         context: ServiceContext,
         node: Node,
         service: ServiceRecords,
+        planned_moves: PlannedMoves,
         *,
         failed_probes: Callable[[HierarchyId], list[Probe]],
         on_decided: Callable[[], None],
     ) -> None:
         self._context, self._node, self._service = context, node, service
+        self._planned_moves = planned_moves
         self._failed_probes, self._on_decided = failed_probes, on_decided
         self._baselines = dict[HierarchyId, _Baseline]()
         self._moves = dict[HierarchyId, _Move]()
@@ -251,7 +253,7 @@ class MoveReturns:
 
         if not (why := self._find_objection(name, move)):
             back = PlannedMove(hierarchy=name, find_ready=find_ready)
-            why = (await context.moves.check(MoveCause.RETURN, back)).reason
+            why = (await self._planned_moves.check(MoveCause.RETURN, back)).reason
             if self._moves[name] is not move or not (self.target(name) and self._failed_probes(name)):
                 return  # The path has recovered during the checks, or another command has intervened.
             why = why or self._find_objection(name, move)

@@ -83,9 +83,11 @@ def test_target_check_passes_if_ec2_is_slower_than_read_timeout(db_02: Node, aws
         with closing(AwsSession(REGION, connect_timeout_ms=5_000, read_timeout_ms=500)) as aws:
             await aws.load("ec2")
             kits = {Tag("route-vip"): RouteKit(db_02.kit().parameters, replace(db_02._tools, aws=aws))}
-            mover = MoveTargets(
-                node, lambda: kits, aws=lambda: settings, rpc=Mock(), feed=Mock(), emit=Mock()
+            unused = dict.fromkeys(
+                ("rpc", "feed", "emit", "failed_trials", "recorded", "probe_clients", "describe_unread"),
+                Mock(),
             )
+            mover = MoveTargets(node, lambda: kits, aws=lambda: settings, redact=str, **unused)
             return await mover._find_problems("app")
 
     aws_server.control.set_faults(Rule(operation="ec2:ReplaceRoute", delay_after_s=0.6))
