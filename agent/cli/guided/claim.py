@@ -9,7 +9,6 @@ Invariants:
 from __future__ import annotations
 
 import os
-from argparse import Namespace
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 
@@ -18,6 +17,7 @@ from msgspec.structs import replace
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.cli import exits
+from agent.cli.guided.options import NodeOptions
 from agent.cli.guided.outage import REPETITION_VARIABLE, UNKNOWN_RUN
 from agent.cli.guided.steps import StepError
 from agent.config.definition import read_definition
@@ -38,7 +38,7 @@ def stale_plan_error(change: str) -> StepError:
 class Claim:
     """One run's claim on one hierarchy. Create it before planning. A dry run has no `holder`."""
 
-    def __init__(self, options: Namespace, name: str, holder: Holder | None) -> None:
+    def __init__(self, options: NodeOptions, name: str, holder: Holder | None) -> None:
         self.name = name
         self._holder = holder
         self._client = AgentClient(options.socket, TIMEOUT_S)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 import secrets
-from argparse import Namespace
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager
 
 from agent.api.transport.caller import local_user
 from agent.cli.common.polling import Waiter, pending
+from agent.cli.guided.options import NodeOptions
 from agent.cli.guided.outage import POLL_INTERVAL_S, REPETITION_VARIABLE, await_earlier_command
 from agent.cli.guided.steps import StepError
 from agent.system.operation_lock import Holder, LockHeldError, hold_lock
@@ -19,7 +19,7 @@ REPETITION_TIMEOUT_S = 24 * 3_600.0  # The holder may have to copy a large mirro
 
 
 @contextmanager
-def lock_host(options: Namespace, subjects: Collection[str], command: str) -> Iterator[Holder]:
+def lock_host(options: NodeOptions, subjects: Collection[str], command: str) -> Iterator[Holder]:
     """Hold this host's lock on the subjects for `command`. Raise StepError if another command has it.
 
     An automatic repetition waits for the holder instead, and so does a command that finds such a repetition.

@@ -12,7 +12,6 @@ from __future__ import annotations
 import fcntl
 import os
 import shlex
-from argparse import Namespace
 from collections.abc import Collection, Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -20,6 +19,7 @@ from tempfile import NamedTemporaryFile
 
 from agent.api.transport.caller import local_user
 from agent.cli.common.polling import Waiter, pending
+from agent.cli.guided.options import NodeOptions
 from agent.cli.guided.recording import record_repetition
 from agent.cli.guided.steps import StepError
 from agent.cli.ui.terminal import ProgressLine, print_error, print_line
@@ -40,7 +40,7 @@ POLL_INTERVAL_S = 1.0
 class Outage(ExitStack):
     """The scope in which a command may interrupt a service. `arguments` are those that repeat the command."""
 
-    def __init__(self, options: Namespace, arguments: Sequence[str]) -> None:
+    def __init__(self, options: NodeOptions, arguments: Sequence[str]) -> None:
         super().__init__()
         self._options, self._arguments = options, arguments
 
@@ -80,7 +80,7 @@ class Outage(ExitStack):
         )
 
 
-def await_earlier_command(options: Namespace, subjects: Collection[str] = (EVERYTHING,)) -> None:
+def await_earlier_command(options: NodeOptions, subjects: Collection[str] = (EVERYTHING,)) -> None:
     """Wait until no repetition of a killed command holds this host's lock on the subjects."""
     hint = f"it was killed, and `journalctl -t {PREFIX}` shows its repetition"
     waiter = Waiter(

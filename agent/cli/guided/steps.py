@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import signal
 import sys
-from argparse import Namespace
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
@@ -25,6 +24,7 @@ from typing import Literal, Protocol
 from agent.api.errors import ApiError
 from agent.cli import exits
 from agent.cli.guided import recording
+from agent.cli.guided.options import PlanOptions
 from agent.cli.ui.sentences import Paragraph, Sentence, to_line, to_lines
 from agent.cli.ui.terminal import print_error, print_json_line, print_line, read_line
 from agent.core.phrases import message
@@ -89,7 +89,7 @@ class Outcome(Enum):
 def run_plan(
     title: str,
     steps: Sequence[Step],
-    options: Namespace,
+    options: PlanOptions,
     *,
     notes: Sequence[str] = (),
     roll_back: Callable[[], Sequence[str]] | None = None,
@@ -98,7 +98,7 @@ def run_plan(
 ) -> Outcome:
     """Show the plan, ask for confirmation, and apply the pending steps in order.
 
-    `options` has the attributes `dry_run`, `yes` and `json`. With `json`, the plan is one line of JSON. Raise
+    With `options.json`, the plan is one line of JSON. Raise
     StepError if the operator declines or a step fails. After a failure or an interrupt, `roll_back` runs
     without interruption, and the sentences that it returns are added to the error. `on_confirmed` precedes
     the first step, and its failure is not rolled back. A `printer` shows a plan with pending steps in short,
