@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import time
-from argparse import Namespace
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -72,13 +72,13 @@ class KillReporter:
 
 
 @contextmanager
-def ending_with_kills(options: Namespace) -> Iterator[KillReporter]:
+def ending_with_kills(socket: Path, *, dry_run: bool, json: bool) -> Iterator[KillReporter]:
     """Print the kills that have happened during a guided command as its last line."""
-    kills = KillReporter(AgentClient(options.socket))
+    kills = KillReporter(AgentClient(socket))
     yield kills
-    if not getattr(options, "dry_run", False):
+    if not dry_run:
         kills.collect()
-    kills.print_last_line(json=options.json)
+    kills.print_last_line(json=json)
 
 
 def _is_kill(event: EventView) -> bool:

@@ -39,7 +39,7 @@ _Planned = TypeVar("_Planned")
 
 def protect(options: Namespace) -> int:
     """Run `kage protect`: show the plan, apply it, and wait until a standby is ready to take over."""
-    with ending_with_kills(options) as kills:
+    with ending_with_kills(options.socket, dry_run=options.dry_run, json=options.json) as kills:
         return _run_and_report(options, kills)
 
 

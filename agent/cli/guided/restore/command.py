@@ -55,7 +55,7 @@ class BackupTestReport(msgspec.Struct, frozen=True, kw_only=True):
 
 def restore(options: Namespace) -> int:
     """Run `kage mirror restore`."""
-    with ending_with_kills(options):
+    with ending_with_kills(options.socket, dry_run=options.dry_run, json=options.json):
         return _restore(options)
 
 

@@ -35,7 +35,7 @@ def unprotect(options: Namespace) -> int:
         report.text = Sentence(message("guided-unprotected", name=options.name, node=planner.keeper))
         return steps
 
-    with ending_with_kills(options):
+    with ending_with_kills(options.socket, dry_run=options.dry_run, json=options.json):
         return _run(f"Unprotect {options.name}:", plan, options, options.name)
 
 
@@ -52,7 +52,7 @@ def destroy(options: Namespace) -> int:
             replace(step, apply=partial(apply, step)) for step in destruction.plan(options, report, claims)
         ]
 
-    with ending_with_kills(options) as kills:
+    with ending_with_kills(options.socket, dry_run=options.dry_run, json=options.json) as kills:
         return _run(title, plan, options, EVERYTHING)
 
 
