@@ -35,6 +35,7 @@ PREFIX = "kagemusha-resume"
 REPETITION_VARIABLE = "KAGE_REPETITION"  # The repeated command finds the ID of the killed run here.
 UNKNOWN_RUN = "1"  # Its value if the killed run had no ID.
 POLL_INTERVAL_S = 1.0
+RESTART_S = 10  # The usual time to stop a server, apply the configuration and start the server again.
 
 
 class Outage(ExitStack):

@@ -17,10 +17,10 @@ import agent
 from agent.cli.guided import host
 from agent.cli.guided.conventions import WATCHDOG_DEVICE
 from agent.cli.guided.steps import Step, StepError
-from agent.cli.parser import CONFIG, SOCKET, STATE_DIR
 from agent.config.model import Config
 from agent.system import file_labels
 from agent.system.atomic_file import replace_file
+from agent.system.paths import CONFIG, SOCKET, STATE_DIR
 from agent.system.programs import kage_command
 
 AGENT_UNIT, SOFTDOG_UNIT = "kagemusha.service", "kagemusha-softdog.service"

@@ -10,7 +10,6 @@ from argparse import Namespace
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple
 
 from agent.api.analysis.goals import Goal, Observation, in_service_on, out_of_service
 from agent.api.analysis.lookup import (
@@ -27,6 +26,7 @@ from agent.api.reports import AnswerReport, HierarchyView, MoveReport, StatusRep
 from agent.api.reports.commands import SwitchoverReport
 from agent.cli import exits
 from agent.cli.common import bystanders
+from agent.cli.common.goal_steps import Step, start_steps
 from agent.cli.common.goals import await_hierarchy, recovered, resource_stopped
 from agent.cli.common.kills import KillReporter
 from agent.cli.common.move_drain import DrainReporter
@@ -37,14 +37,6 @@ from agent.cli.ui.terminal import describe_refusal, print_error, print_json, pri
 
 # The options of `kage start` that apply only to a whole hierarchy.
 _START_OPTIONS = ("node", "owner_is_off", "ignore_order", "use_local_config", "force")
-
-
-class Step(NamedTuple):
-    """A command for the agent, and the goal that the hierarchy or resource `name` must then reach."""
-
-    name: str
-    send: Callable[[], AnswerReport]
-    goal: Goal
 
 
 def switch_over(options: Namespace) -> int:
@@ -237,16 +229,6 @@ def note_shared_name(status: StatusReport, subcommand: str, tag: str) -> None:
             f"{tag} is both a resource and a hierarchy; this command applies to the resource",
             f"for the whole hierarchy, run: {hierarchy_command(status, subcommand, tag)}",
         )
-
-
-def start_steps(client: AgentClient, hierarchy: HierarchyView, tags: Sequence[str]) -> list[Step]:
-    """Return the steps that start the resources `tags`. A resource's start includes its dependencies."""
-    included = {
-        tag for resource in hierarchy.resources if resource.tag in tags for tag in resource.depends_on
-    }
-    return [
-        Step(tag, partial(client.start_alone, tag), recovered(tag)) for tag in tags if tag not in included
-    ]
 
 
 def await_result(client: AgentClient, options: Namespace, response: AnswerReport, goal: Goal) -> int:

@@ -27,7 +27,8 @@ from agent.api.analysis.lookup import (
 from agent.api.analysis.verdict import verdict_headline
 from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView, StatusReport
-from agent.cli.operate.service import Step, not_running_hint, note_shared_name, refuse, run_steps
+from agent.cli.common.goal_steps import Step
+from agent.cli.operate.service import not_running_hint, note_shared_name, refuse, run_steps
 
 
 def restart(options: Namespace) -> int:

@@ -32,8 +32,9 @@ from agent.cli.parser import (
     show,
     unprotect,
 )
-from agent.cli.parser.builder import CONFIG, EXIT_CODES_HELP, KEY_FILE, SOCKET, STATE_DIR, CommandGroup
+from agent.cli.parser.builder import EXIT_CODES_HELP, CommandGroup
 from agent.cli.parser.values import Default
+from agent.system.paths import CONFIG, KEY_FILE, SOCKET, STATE_DIR
 
 __all__ = [
     "CONFIG",

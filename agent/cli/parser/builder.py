@@ -1,4 +1,4 @@
-"""Helpers that define the subcommands of `kage`, their shared options, and the default paths."""
+"""Helpers that define the subcommands of `kage` and their shared options."""
 
 from __future__ import annotations
 
@@ -9,15 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 from agent.cli.parser.values import duration_ms
 from agent.system.data_overrides import DETACH_DATA, USE_OUTDATED_MIRROR
+from agent.system.paths import STATE_DIR
 
 if TYPE_CHECKING:
     from argparse import _SubParsersAction
 
-CONFIG = "/etc/kagemusha/cluster.toml"
-# Compared by identity to detect that the user did not specify a key file.
-KEY_FILE = Path("/etc/kagemusha/cluster.key")
-STATE_DIR, RUNTIME_DIR = "/var/lib/kagemusha", "/run/kagemusha"
-SOCKET = f"{RUNTIME_DIR}/agent.sock"
 CONSOLE_SOCKET = Path("/run/kagemusha-console/agent.sock")
 EXIT_CODES_HELP = (
     "exit codes: 0 success; 1 refused, failed or problems found; 2 invalid usage or configuration; 3 "

@@ -6,8 +6,6 @@ from argparse import ArgumentParser
 from pathlib import Path
 
 from agent.cli.parser.builder import (
-    KEY_FILE,
-    RUNTIME_DIR,
     CommandGroup,
     add_data_overrides,
     add_dry_run,
@@ -20,6 +18,7 @@ from agent.cli.parser.builder import (
 )
 from agent.cli.parser.snapshots import add_backup_permissions
 from agent.cli.parser.values import account, duration_ms, node_override, path_address, region, vpc
+from agent.system.paths import KEY_FILE, RUNTIME_DIR
 
 _OVERWRITE_HELP = "discard a configuration version or file edit that another node has and this node lacks"
 

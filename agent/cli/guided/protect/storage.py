@@ -22,6 +22,7 @@ from agent.api.reports.mirrors import DiskDetails, MirrorReport
 from agent.cli import exits
 from agent.cli.common.polling import Waiter
 from agent.cli.common.resync_estimate import describe_full_resync
+from agent.cli.guided.outage import RESTART_S
 from agent.cli.guided.protect import tables
 from agent.cli.guided.protect.cluster import Cluster, Table
 from agent.cli.guided.protect.tree_copy import total_bytes
@@ -50,7 +51,6 @@ INSPECTION_TIMEOUT_S = 120.0
 POLL_INTERVAL_S = 1.0
 USABLE_SHARE = 0.85  # The mirror and the filesystem need the rest of the disk for their metadata.
 ASSUMED_BYTES_PER_S = 50e6  # The default throughput of an EBS volume, shared with the mirror's first resync.
-RESTART_S = 10  # The usual time to stop a server, apply the configuration and start the server again.
 
 
 def require_first_node(cluster: Cluster, name: str) -> None:

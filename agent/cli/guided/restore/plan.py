@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.cli.guided.protect.storage import RESTART_S
+from agent.cli.guided.outage import RESTART_S
 from agent.cli.guided.restore.staging import Tree
 from agent.cli.ui.units import format_estimate
 

@@ -23,6 +23,7 @@ from agent.api.analysis.goals import Goal, Observation, in_service_on, out_of_se
 from agent.api.analysis.lookup import RUNNING_STATES, require_hierarchy, stopped_resources
 from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport, HierarchyView
+from agent.cli.common.goal_steps import start_steps
 from agent.cli.common.goals import await_hierarchy, recovered, resource_stopped
 from agent.cli.common.polling import Waiter
 from agent.cli.guided.outage import REPETITION_VARIABLE, Outage
@@ -34,7 +35,6 @@ from agent.cli.guided.restore.inspection import KEEP, SET_ASIDE, Additions, find
 from agent.cli.guided.restore.layout import Layout
 from agent.cli.guided.restore.source import Source, inspect_backup, read_choices
 from agent.cli.guided.steps import StepError, ignore_signals
-from agent.cli.operate.service import start_steps
 from agent.cli.operate.snapshot_retention import HOLD
 from agent.cli.ui.terminal import ProgressLine, confirm_by_typing, print_error, print_line
 from agent.executor.restore_gate import start_lock_path

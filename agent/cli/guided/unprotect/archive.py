@@ -19,11 +19,11 @@ from typing import Any
 from agent.cli.guided import host, inviter, units
 from agent.cli.guided.steps import Step, StepError
 from agent.cli.guided.unprotect.report import Report
-from agent.cli.parser import KEY_FILE
 from agent.reconfig.history import HISTORY_FILE
 from agent.services.hosts import directories
 from agent.services.hosts.removal import DIRECTORY, flush_units
 from agent.system.instance_lock import DirectoryInUseError, lock_directories
+from agent.system.paths import KEY_FILE
 from agent.system.text import decode_text
 from recovery_kits.systemd.guard import SHUTDOWN_UNIT, UNITS
 
