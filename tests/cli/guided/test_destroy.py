@@ -92,6 +92,15 @@ def test_host_leaves_without_its_agent_only_if_it_has_nothing_to_return(scene, r
     assert has_left(scene) == may_leave
 
 
+def test_host_with_a_service_in_a_utf_16_configuration_needs_its_agent_to_leave(scene):
+    scene.config = Mock(side_effect=Unreachable("the agent is not running"))
+    scene.protect(unit=UNIT)
+    scene.config_file.write_text(scene.text, encoding="utf-16")
+    with pytest.raises(Unreachable):
+        scene.run(command.destroy, this_node=True)
+    assert not has_left(scene)
+
+
 def test_repetition_on_a_host_that_has_left_succeeds_without_an_agent(scene):
     scene.config = Mock(side_effect=Unreachable("the agent is not running"))
     assert scene.run(command.destroy, this_node=False) == exits.OK

@@ -27,6 +27,7 @@ from agent.system.backup_view import Backup
 
 ACCEPTED = AnswerReport(accepted=True, text="")
 CHANGES = ("rename", "replace", "unlink", "rmdir", "mkdir", "chmod")
+DEFAULT_CHOICES = {"added": None, "initialization_rate": None, "dry_run": False, "new_filesystem": False}
 
 
 class KilledError(BaseException):
@@ -87,7 +88,7 @@ class World:
             yes=True,
             backup=backup,
             from_cluster=from_cluster,
-            **choices,
+            **DEFAULT_CHOICES | choices,
         )
         return Restore(options, self, self.layout, self)  # type: ignore[arg-type]
 
@@ -262,7 +263,12 @@ def test_interrupted_copy_neither_overrides_the_chosen_cluster_nor_keeps_its_hol
     world.calls_left = -1
     assert world.run(from_cluster="osaka").backup == "snap-osaka"
     options = Namespace(
-        socket=world.folder / "agent.sock", json=True, yes=True, backup=None, from_cluster=None
+        socket=world.folder / "agent.sock",
+        json=True,
+        yes=True,
+        backup=None,
+        from_cluster=None,
+        **DEFAULT_CHOICES,
     )
     (restore := Restore(options, world, world.layout, world)).run()
     assert restore.held == [None], "the backup already had a hold"

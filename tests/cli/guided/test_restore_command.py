@@ -23,6 +23,7 @@ from agent.cli.guided.restore.layout import MirrorDevice, read_layout
 from agent.executor.restore_gate import WORK_DIRECTORY
 from agent.system.backup_view import Backup
 from agent.system.operation_record import RESTORE, OperationRecord, Reformat
+from tests.cli.guided.test_restore import DEFAULT_CHOICES
 from tests.cli.guided.test_unprotect_command import STOPPED, read_config, scene
 
 __all__ = ["scene"]
@@ -51,7 +52,7 @@ class Storage:
         self.account.record_test.return_value = ""
 
     def restore(self, **choices):
-        return self.scene.run(command.restore, hierarchy="app", **OPTIONS | choices)
+        return self.scene.run(command.restore, hierarchy="app", **OPTIONS | DEFAULT_CHOICES | choices)
 
     def interrupt(self, **state):
         """Leave the record of a killed restore to new filesystems."""

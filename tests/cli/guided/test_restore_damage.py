@@ -18,7 +18,7 @@ from agent.cli.guided.steps import StepError
 from agent.cli.operate import snapshot_manifest
 from agent.executor.restore_gate import MARKER
 from agent.system import leftovers
-from tests.cli.guided.test_restore import make_world
+from tests.cli.guided.test_restore import DEFAULT_CHOICES, make_world
 from tests.cli.guided.test_restore_volumes import FILESYSTEM, layout_of
 from tests.support.capabilities import LOOP_DEVICES, installed, needs
 
@@ -87,7 +87,12 @@ def test_failure_names_the_fresh_filesystem_and_stops_nothing(disk, make_world, 
     claim = MagicMock(reformat=None, ending=lambda _: nullcontext())
     monkeypatch.setattr(command, "Claim", lambda *_: claim)
     options = Namespace(
-        socket=world.folder / "agent.sock", json=True, yes=True, backup=None, from_cluster=None
+        socket=world.folder / "agent.sock",
+        json=True,
+        yes=True,
+        backup=None,
+        from_cluster=None,
+        **DEFAULT_CHOICES,
     )
     with pytest.raises(StepError) as raised:
         command._Command(options, world, world.layout, world)._restore(None)

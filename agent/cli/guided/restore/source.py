@@ -30,13 +30,7 @@ class Choices(NamedTuple):
 
 def read_choices(options: Namespace) -> Choices:
     """Return the choices in the options of the command."""
-    given = vars(options)
-    return Choices(
-        given.get("added"),
-        given.get("initialization_rate"),
-        given.get("dry_run", False),
-        given.get("new_filesystem", False),
-    )
+    return Choices(options.added, options.initialization_rate, options.dry_run, options.new_filesystem)
 
 
 @dataclass(frozen=True, kw_only=True)
