@@ -271,13 +271,14 @@ def test_upgraded_cluster_sends_new_notifications_only_for_faults(
 def test_changelog_names_every_setting_that_prevents_the_downgrade(shop: PackagedCluster, old: Path) -> None:
     key = NEW_SETTING.partition(" ")[0]
     assert f"Remove `{key}`" in DOWNGRADE
-    assert {kind.value for kind in Kind} == RELEASED_KINDS
     with undisturbed(shop, "new setting and its removal"):
         shop.configure(f"/^notices = /a {NEW_SETTING}")
         (obstacle,) = re.findall(r"before downgrading: (.*)", plan(shop, shop.owner, old))
         shop.configure(f"/^{key} /d")
     assert key in obstacle
     assert "before downgrading" not in plan(shop, shop.owner, old)
+    for kind in {kind.value for kind in Kind} - RELEASED_KINDS:  # A destination's `notices` can name it.
+        assert f"`{kind}`" in DOWNGRADE
 
 
 def test_downgrade_disturbs_no_client(shop: PackagedCluster, old: Path) -> None:

@@ -115,16 +115,19 @@ class LeftoverRecording:
     async def find(self, in_sync: Collection[str]) -> None:
         """Look for a recording, and delete any obsolete record. `in_sync` is the voters' in-sync set."""
         state = await self._array.state()
-        self._leg = state and (self._find_record(state, in_sync) or self._find_extra_slot(state))
+        self._leg = (
+            None if state is None else self._find_record(state, in_sync) or self._find_extra_slot(state)
+        )
         self._membership = None if self._leg is None else self._leg.subject.membership
         if self._leg is None:
             shutil.rmtree(self._directory, ignore_errors=True)
 
     def _find_record(self, state: ArrayState, in_sync: Collection[str]) -> _RecordedLeg | None:
         for directory in self._directory.glob("*"):
-            subject = read_subject(directory)
-            member = subject and state.member(subject.device)
-            if subject is None or member is None or member.membership != subject.membership:
+            if (subject := read_subject(directory)) is None:
+                continue
+            member = state.member(subject.device)
+            if member is None or member.membership != subject.membership:
                 continue
             # After a downgrade, release 0.3.0 resyncs the leg where it is, and leaves the record.
             was_resynced = member.in_sync and directory.name in in_sync and not _has_helper(directory)
