@@ -512,7 +512,13 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path, staging: S
     if not is_worker(agent.me, agent.config):
         jobs.append(restartable("health", services.health.run))
         incidents = IncidentReporter(
-            agent.context, agent.notices, agent.history, backend, same_boot=agent.same_boot
+            agent.context,
+            agent.notices,
+            agent.history,
+            get_status=backend.reports.status,
+            evidence=backend.evidence,
+            conditions=services.conditions,
+            same_boot=agent.same_boot,
         )
         jobs.append(restartable("incidents", incidents.run))
         jobs.append(restartable("sequences", partial(backend.sequences.run, agent.notices.all)))

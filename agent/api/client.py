@@ -19,7 +19,6 @@ from urllib.parse import quote, urlencode
 import msgspec
 
 from agent.api.analysis.event_filter import HistoryQuery
-from agent.api.analysis.verdict import with_verdicts
 from agent.api.errors import AgentTimeoutError, ApiError, NotOffered, Unreachable
 from agent.api.reports import (
     AnswerReport,
@@ -97,7 +96,7 @@ class AgentClient:
 
     def status(self) -> StatusReport:
         """Return the cluster status as the local agent sees it, with a health verdict for each hierarchy."""
-        return with_verdicts(self._get("/v1/status", StatusReport))
+        return self._get("/v1/status", StatusReport)
 
     def health(self) -> HealthReport:
         """Return the cluster's health state."""

@@ -5,13 +5,9 @@ A command writes its record only if `RECORD_VARIABLE` names a file. The agent of
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import msgspec
-
-from agent.system.documents import read_document
-from agent.system.stores import StoreKind
 
 RECORD_VARIABLE = "KAGE_RECORD_FILE"
 PHRASE_SUFFIX = ".json"  # The file with this suffix has the text of a progress file as a `Line`.
@@ -58,8 +54,3 @@ class RunRecord(msgspec.Struct, kw_only=True):
     closing_notes: list[Line] = []
     failure: Failure | None = None
     repetition_unit: str = ""  # The unit that repeats the command if it is killed during a downtime.
-
-
-def load_record(path: Path) -> RunRecord | None:
-    """Return the record in a file, or None if the file is missing or damaged."""
-    return read_document(StoreKind.RUN_RECORD, path, RunRecord).content

@@ -13,7 +13,8 @@ from types import SimpleNamespace
 import pytest
 
 from agent.api.routes.history import _parse_query
-from agent.api.transport.responses import HttpError, read_number
+from agent.api.routes.parameters import read_number
+from agent.api.transport.responses import HttpError
 from agent.cli.main import main
 from agent.cli.parser import parse_arguments, values
 from agent.config.errors import ConfigError

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +11,7 @@ import pytest
 from agent.config.load import load
 from recovery_kits.registry import kits
 from tests.released.answers import answers
-from tests.released.checkout import LATER_RELEASES, PREVIOUS_RELEASE, RELEASED, ROOT, recorded
+from tests.released.checkout import LATER_RELEASES, PREVIOUS_RELEASE, RELEASED, ROOT, checkout, recorded
 from tests.released.offered import breaking_changes, offered
 from tests.released.plain import missing, plain
 from tests.released.recorders.messages import message_ids
@@ -93,6 +94,16 @@ def test_released_message_ids_keep_their_placeholders(commit: str) -> None:
     released = recorded(commit, "messages.json")
     stored = {id_: placeholders for id_, placeholders in released.items() if id_ not in DELETED_MESSAGES}
     assert missing(message_ids(), stored) == []
+
+
+@pytest.mark.parametrize("section", ["headline", "why", "advice"])
+def test_verdicts_of_previous_release_have_texts(section: str) -> None:
+    """`kage` prints the verdicts of the running agent, which may not have been restarted since an upgrade."""
+    released, current = (
+        json.loads((root / "agent/i18n/en.json").read_text())[section]
+        for root in (checkout(PREVIOUS_RELEASE), ROOT)
+    )
+    assert released.keys() <= current.keys()
 
 
 def test_removed_changed_and_newly_required_names_are_reported() -> None:

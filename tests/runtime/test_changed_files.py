@@ -14,8 +14,8 @@ from agent.runtime.comparison.differences import DifferenceFinder, Held
 from agent.runtime.comparison.needs import OwnerNeeds
 from agent.runtime.comparison.scope import Scope
 from agent.runtime.comparison.spares import Copies
-from agent.runtime.comparison.versions import Change
 from agent.runtime.fingerprint import HostFacts
+from agent.services.config_files.messages import Change
 from recovery_kits.contract import Finding
 from tests.support.waiting import on_loop
 

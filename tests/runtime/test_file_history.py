@@ -12,7 +12,7 @@ import pytest
 
 from agent.runtime.comparison import history
 from agent.runtime.comparison.scope import Scope
-from agent.runtime.comparison.versions import Change
+from agent.services.config_files.messages import Change
 from tests.support.waiting import on_loop
 
 pytestmark = pytest.mark.slow

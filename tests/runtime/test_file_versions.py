@@ -7,7 +7,8 @@ from random import Random
 
 import pytest
 
-from agent.runtime.comparison.versions import MISSING, Change, Side, Version, advance, agree, find_change
+from agent.runtime.comparison.versions import MISSING, Side, Version, advance, agree, find_change
+from agent.services.config_files.messages import Change
 
 AGREED = Version("old", is_agreed=True)
 BY_A = advance(AGREED, "new", "a", 1.0)

@@ -15,11 +15,12 @@ import pytest
 
 from agent.runtime.comparison.history import Verdict, read_files
 from agent.runtime.comparison.scope import Scope
-from agent.runtime.comparison.versions import Change, Side, Version
+from agent.runtime.comparison.versions import Side, Version
 from agent.services.config_files import disk
 from agent.services.config_files.follow import coverage, plan, staging
 from agent.services.config_files.follow.coverage import Reader, Sources
 from agent.services.config_files.follow.placements import Placements
+from agent.services.config_files.messages import Change
 from tests.support.waiting import on_loop
 
 KEY = "-----BEGIN PRIVATE KEY-----\n"

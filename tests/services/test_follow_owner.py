@@ -19,7 +19,8 @@ from agent.runtime.comparison.scope import Scope
 from agent.runtime.comparison.versions import Version
 from agent.runtime.view import LocalHierarchy
 from agent.services.config_files.follow import bindings, coverage, loads, proof
-from agent.services.config_files.follow.messages import GET_FILE, GET_LISTING, GET_PROOF, Listing, Query
+from agent.services.config_files.follow.messages import Listing, Query
+from agent.services.config_files.follow.methods import GET_FILE, GET_LISTING, GET_PROOF
 from agent.services.config_files.follow.owner import SettingsOwner
 from agent.services.config_files.follow.placements import Placements
 from recovery_kits.contract import Check, Same

@@ -19,14 +19,13 @@ from agent.core.phrases import message
 from agent.runtime import readiness_schedule
 from agent.runtime.comparison import differences, needs
 from agent.runtime.comparison.directions import describe_activation
-from agent.runtime.comparison.versions import Change
 from agent.services.config_files.follow import bindings, loads, proof
 from agent.services.config_files.follow.coverage import Reader
 from agent.services.config_files.follow.owner import SettingsOwner
 from agent.services.config_files.follow.placements import Placements
 from agent.services.config_files.follow.staging import StagedSets
 from agent.services.config_files.follow.standby import SettingsFollower
-from agent.services.config_files.messages import FileRequest
+from agent.services.config_files.messages import Change, FileRequest
 from agent.services.config_files.service import ConfigFiles
 from agent.system.readiness_checks import CheckId
 from tests.runtime.test_readiness import check_now, only_requested_checks, pair  # noqa: F401 (a fixture)

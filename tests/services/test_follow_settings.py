@@ -14,10 +14,12 @@ from msgspec.structs import replace
 
 from agent.runtime.comparison.history import Verdict
 from agent.runtime.comparison.scope import Scope
-from agent.runtime.comparison.versions import Change, Side, Version, find_change
+from agent.runtime.comparison.versions import Side, Version, find_change
 from agent.services.config_files.follow import bindings, coverage, plan, settings, staging
 from agent.services.config_files.follow.coverage import Reader, Sources
-from agent.services.config_files.follow.messages import GET_FILE, GET_LISTING, Proof
+from agent.services.config_files.follow.messages import Proof
+from agent.services.config_files.follow.methods import GET_FILE, GET_LISTING
+from agent.services.config_files.messages import Change
 from tests.services import test_follow, test_follow_owner
 from tests.services.test_follow_coverage import KEY, create
 from tests.services.test_follow_standby import NEW, OLD, node  # noqa: F401 (a fixture)

@@ -14,11 +14,12 @@ from agent.core.enums import Phase
 from agent.i18n import in_english
 from agent.runtime.comparison.history import Verdict, read_files
 from agent.runtime.comparison.scope import Scope
-from agent.runtime.comparison.versions import Change, Side, Version
+from agent.runtime.comparison.versions import Side, Version
 from agent.services.config_files import disk
 from agent.services.config_files.follow import staging, standby
-from agent.services.config_files.follow.messages import GET_FILE, GET_LISTING, GET_PROOF, Listing, Proof
-from agent.services.config_files.messages import FileContent
+from agent.services.config_files.follow.messages import Listing, Proof
+from agent.services.config_files.follow.methods import GET_FILE, GET_LISTING, GET_PROOF
+from agent.services.config_files.messages import Change, FileContent
 from tests.support.waiting import on_loop
 
 OLD = {"main": "old", "site": "old"}

@@ -34,13 +34,13 @@ from agent.services.drill_cleanup import DrillCleanup
 from agent.services.drill_store import DrillStore
 from agent.services.hosts import guided_runs
 from agent.services.hosts import record as host_record
+from agent.services.hosts.run_records import load_record
 from agent.services.pools import hooks
 from agent.services.pools.replication import StateReplicator
 from agent.services.scheduled_events import ScheduledEventMonitor
 from agent.services.sign_outs import SignOuts
 from agent.services.space.monitor import SpaceMonitor
 from agent.system.pinned_plan import load_plan
-from agent.system.run_record import load_record
 from agent.system.stores import StoreKind
 from recovery_kits.haproxy import discovery
 from recovery_kits.haproxy.forwarding import forwarder
@@ -142,7 +142,15 @@ OWNERS = {
     ),
     StoreKind.INCIDENTS: Owner(
         encode_sample("incidents.json"),
-        lambda context: IncidentReporter(context, Mock(all=list), Mock(), Mock(), same_boot=True),
+        lambda context: IncidentReporter(
+            context,
+            Mock(all=list),
+            Mock(),
+            get_status=Mock(),
+            evidence=Mock(),
+            conditions=Mock(),
+            same_boot=True,
+        ),
         lambda owner: owner._ledger.incidents,
         lambda owner: owner._file.load(),
     ),

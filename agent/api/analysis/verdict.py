@@ -63,11 +63,7 @@ STARTING_ADVICE = {"start", "start-alone", "recover", "take", "answer", "ignore-
 
 
 def with_verdicts(status: StatusReport) -> StatusReport:
-    """Return a copy of the status report with a health verdict for each hierarchy.
-
-    Existing verdicts are replaced, because this version may have no texts for the message IDs of another
-    version.
-    """
+    """Return a copy of the status report with a health verdict for each hierarchy."""
     hierarchies = [
         replace(hierarchy, verdict=compute_verdict(status, hierarchy)) for hierarchy in status.hierarchies
     ]

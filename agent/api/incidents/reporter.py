@@ -11,8 +11,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections.abc import Callable
 from contextlib import suppress
 from heapq import merge
+from typing import Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -22,12 +24,13 @@ from agent.api.analysis.verdict import with_verdicts
 from agent.api.incidents.ledger import Ledger
 from agent.api.incidents.observations import observe
 from agent.api.incidents.tracker import IncidentTracker
+from agent.api.reports import StatusReport
 from agent.api.reports.evidence import Evidence
-from agent.api.routes.backend import Backend
 from agent.core.effects import Kind
 from agent.notify.incident import Announcement, read_announcement
 from agent.runtime.context import ServiceContext
 from agent.runtime.notice_replication import NoticeReplicator
+from agent.services.conditions import ClusterConditions
 from agent.storage.notice_log import DISK_TIMEOUT_S, NoticeLog
 from agent.system.document_file import DocumentFile
 from agent.system.stores import StoreKind
@@ -42,6 +45,15 @@ EVIDENCE_WAIT_S = 1.0  # A peer that does not respond delays a page by this much
 _log = logging.getLogger(__name__)
 
 
+class EvidenceSource(Protocol):
+    """A cache of the evidence for the health state."""
+
+    async def get(
+        self, status: StatusReport, *, max_age_s: float = 0.0, wait_s: float | None = None
+    ) -> Evidence:
+        """Return evidence that is younger than `max_age_s`. Wait for it for at most `wait_s`."""
+
+
 class IncidentReporter:
     """The background task that announces incidents on a voter. Start it with `run`."""
 
@@ -50,13 +62,17 @@ class IncidentReporter:
         context: ServiceContext,
         notices: NoticeLog,
         history: NoticeReplicator,
-        backend: Backend,
         *,
+        get_status: Callable[[], StatusReport],
+        evidence: EvidenceSource,
+        conditions: ClusterConditions,
         same_boot: bool,
     ) -> None:
         self._same_boot = same_boot
         self._context, self._notices, self._history = context, notices, history
-        self._backend, self._get_status = backend, backend.reports.status
+        self._get_status = get_status
+        self._evidence_source = evidence
+        self._conditions = conditions
         self._ledger = Ledger()  # Without a stored ledger, the tracker fills this one from the event log.
         self._file = DocumentFile(
             StoreKind.INCIDENTS,
@@ -126,17 +142,17 @@ class IncidentReporter:
     async def _collect_evidence(self) -> Evidence:
         """Return the evidence for the causes, as far as it arrives within `EVIDENCE_WAIT_S`."""
         status = self._get_status()
-        return await self._backend.evidence.get(status, max_age_s=BATCH_S, wait_s=EVIDENCE_WAIT_S)
+        return await self._evidence_source.get(status, max_age_s=BATCH_S, wait_s=EVIDENCE_WAIT_S)
 
     async def _update(self, tracker: IncidentTracker, for_causes: Evidence | None = None) -> None:
         """Pass the current state to the tracker. With `for_causes`, it includes `health.causes`."""
         status, evidence = self._get_status(), Evidence()
         if status.pools or any(active_balancers(status)):
-            evidence = await self._backend.evidence.get(status, max_age_s=ACTIVE_INTERVAL_S)
+            evidence = await self._evidence_source.get(status, max_age_s=ACTIVE_INTERVAL_S)
             status = self._get_status()
         conditions = evidence.conditions
         if tracker.awaits_resolution and not conditions:
-            conditions, _ = await self._backend.services.conditions.collect()
+            conditions, _ = await self._conditions.collect()
             status = self._get_status()
         if for_causes is not None:
             status = replace(status, health=compute_health(with_verdicts(status), for_causes))

@@ -47,6 +47,7 @@ from agent.api.routes.balancers import query_pools
 from agent.api.routes.evidence import current_health
 from agent.api.routes.kit_queries import local_mirrors
 from agent.api.routes.openapi import Endpoint, Operation, console_get, console_post, post
+from agent.api.routes.parameters import read_number
 from agent.api.routes.sequences import take_out_of_service
 from agent.api.routes.stream import stream
 from agent.api.transport.caller import wants_output
@@ -56,7 +57,6 @@ from agent.api.transport.responses import (
     command_response,
     decode,
     read_body,
-    read_number,
     to_json,
 )
 from agent.api.views.output import reveal_evidence

@@ -25,8 +25,9 @@ from agent.api.reports.mirrors import MirrorReport
 from agent.api.routes.core_commands import CoreCommands
 from agent.api.routes.kit_queries import all_mirrors
 from agent.api.routes.openapi import Guard, Operation, TimeoutWrapper, console_get, console_post
+from agent.api.routes.parameters import read_number
 from agent.api.transport.mistakes import describe_mistake, reject_mistakes
-from agent.api.transport.responses import HttpError, command_response, decode, read_body, read_number, to_json
+from agent.api.transport.responses import HttpError, command_response, decode, read_body, to_json
 from agent.api.views.facade import Facade
 from agent.config.toml.spelling import trim
 from agent.core.ids import HierarchyId, NodeId, Tag

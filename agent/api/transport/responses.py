@@ -13,7 +13,6 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 
 from agent.api.reports import AnswerReport
-from agent.config.toml.typed import parse_integer
 from agent.decoding import decode_json
 
 T = TypeVar("T")
@@ -54,16 +53,6 @@ def decode(body: bytes, body_type: type[T], hint: str) -> T:
         return decode_json(body or b"{}", type=body_type)
     except (msgspec.DecodeError, UnicodeDecodeError) as exc:
         raise HttpError(400, f"invalid request body: {exc}", hint) from exc
-
-
-def read_number(request: Request, name: str, *, default: int, minimum: int, maximum: int) -> int:
-    """Return the integer query parameter `name`. Raise `HttpError` if it is malformed or out of range."""
-    text = request.query_params.get(name, str(default))
-    try:
-        return parse_integer(text, minimum, maximum)
-    except ValueError:
-        reason = f'"{text[:40]}" is not an integer from {minimum} to {maximum}'
-        raise HttpError(400, f"invalid query parameter {name}: {reason}") from None
 
 
 def to_json(report: object, status: int = 200) -> Response:

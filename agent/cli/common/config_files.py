@@ -10,8 +10,14 @@ from typing import NamedTuple
 from agent.api.analysis.lookup import require_hierarchy
 from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView
-from agent.runtime.comparison.versions import Change
-from agent.services.config_files.messages import Difference, FileReport, FileRequest, FileState, copy_rank
+from agent.services.config_files.messages import (
+    Change,
+    Difference,
+    FileReport,
+    FileRequest,
+    FileState,
+    copy_rank,
+)
 from agent.system import user_paths
 
 

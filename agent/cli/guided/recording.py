@@ -16,8 +16,9 @@ from pathlib import Path
 import msgspec
 
 from agent.cli.ui.sentences import to_line, to_lines
+from agent.services.hosts.run_records import load_record
 from agent.system.atomic_file import replace_file
-from agent.system.run_record import RECORD_VARIABLE, Failure, RunRecord, StepRecord, load_record
+from agent.system.run_record import RECORD_VARIABLE, Failure, RunRecord, StepRecord
 
 # The fields of a request whose names differ from those of the arguments.
 _FIELDS = {"SERVICE": "units", "--mirror": "disks"}

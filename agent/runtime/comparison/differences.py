@@ -38,8 +38,8 @@ from agent.runtime.comparison.needs import (
 from agent.runtime.comparison.scope import is_distributed, is_named_like_settings
 from agent.runtime.comparison.spares import Copies
 from agent.runtime.comparison.upgrades import Upgrades
-from agent.runtime.comparison.versions import Change
 from agent.runtime.fingerprint import KINDS, HostFacts, differing_paths
+from agent.services.config_files.messages import Change
 from agent.system.readiness_checks import CheckId
 from agent.system.text import shell_word
 from recovery_kits.contract import Finding, Part

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from agent.core.phrases import Phrase, message
-from agent.runtime.comparison.versions import Change
+from agent.services.config_files.messages import Change
 from agent.system.text import shell_word
 
 

@@ -29,7 +29,8 @@ from agent.core.node import Node
 from agent.runtime.comparison.file_facts import Detail, FileKind, read_facts
 from agent.runtime.comparison.file_rules import version_digest
 from agent.runtime.comparison.scope import MAX_FILES, Scope, is_distributed
-from agent.runtime.comparison.versions import MISSING, Change, Side, Version, advance, agree, find_change
+from agent.runtime.comparison.versions import MISSING, Side, Version, advance, agree, find_change
+from agent.services.config_files.messages import Change
 from agent.system.atomic_file import replace_file
 from agent.system.blocking import DiskRunner
 from agent.system.documents import Document, read_document

@@ -8,28 +8,12 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Mapping
-from enum import StrEnum
 
 import msgspec
 
+from agent.services.config_files.messages import Change
+
 MISSING = ""  # the digest of a file that does not exist
-
-
-class Change(StrEnum):
-    """The cause of a difference between the owner's and a standby's version of a file."""
-
-    NONE = "none"
-    OWNER = "owner"  # The standby has an earlier version of the owner's file.
-    STANDBY = "standby"  # The standby's file was changed while the node was a standby.
-    FORMER_OWNER = "former-owner"  # The standby has a change that was made on an owner, which this one lacks.
-    CONFLICT = "conflict"
-    UNAGREED = "unagreed"  # The owner has changed a file that already differed.
-    UNKNOWN = "unknown"
-
-    @property
-    def needs_override(self) -> bool:
-        """Return whether the operator must choose a direction before the standby's file is replaced."""
-        return self in {Change.FORMER_OWNER, Change.CONFLICT}
 
 
 class Version(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -2,14 +2,30 @@
 
 from __future__ import annotations
 
+from enum import StrEnum
 from typing import Literal
 
 import msgspec
 
-from agent.runtime.comparison.versions import Change
-
 TIMEOUT_S = 60.0
 MAX_FILE_BYTES = 256 * 1024  # Two versions of a file must fit into one RPC message.
+
+
+class Change(StrEnum):
+    """The cause of a difference between the owner's and a standby's version of a file."""
+
+    NONE = "none"
+    OWNER = "owner"  # The standby has an earlier version of the owner's file.
+    STANDBY = "standby"  # The standby's file was changed while the node was a standby.
+    FORMER_OWNER = "former-owner"  # The standby has a change that was made on an owner, which this one lacks.
+    CONFLICT = "conflict"
+    UNAGREED = "unagreed"  # The owner has changed a file that already differed.
+    UNKNOWN = "unknown"
+
+    @property
+    def needs_override(self) -> bool:
+        """Return whether the operator must choose a direction before the standby's file is replaced."""
+        return self in {Change.FORMER_OWNER, Change.CONFLICT}
 
 
 class FileState(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -28,7 +28,6 @@ from agent.runtime.comparison.discovery import discover
 from agent.runtime.comparison.file_rules import VALID_UNTIL
 from agent.runtime.comparison.needs import GET_NEEDS
 from agent.runtime.comparison.scope import TREE, Scope, is_distributed, selects
-from agent.runtime.comparison.versions import Change
 from agent.runtime.context import ServiceContext
 from agent.runtime.fingerprint import HostFacts
 from agent.services.config_files import disk, images, survey
@@ -37,6 +36,7 @@ from agent.services.config_files.follow.preview import SettingsPreview
 from agent.services.config_files.messages import (
     MAX_FILE_BYTES,
     TIMEOUT_S,
+    Change,
     Difference,
     FileContent,
     FileReport,

@@ -33,10 +33,11 @@ from agent.services.hosts.messages import (
     StartPlan,
     Unprotect,
 )
+from agent.services.hosts.run_records import load_record
 from agent.system.atomic_file import replace_file
 from agent.system.documents import inspect_document, read_document
 from agent.system.pinned_plan import PLAN_VARIABLE, load_plan
-from agent.system.run_record import PHRASE_SUFFIX, RECORD_VARIABLE, Line, RunRecord, load_record
+from agent.system.run_record import PHRASE_SUFFIX, RECORD_VARIABLE, Line, RunRecord
 from agent.system.stores import StoreKind
 from agent.system.text import PROGRESS_VARIABLE
 

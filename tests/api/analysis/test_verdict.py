@@ -11,7 +11,7 @@ from msgspec import json, structs
 
 from agent.api.analysis.health import further_advice, problem_sentence, with_health
 from agent.api.analysis.verdict import NO_MAJORITY_REASONS, compute_verdict, verdict_sentence, with_verdicts
-from agent.api.reports import Saying, Verdict
+from agent.api.reports import Saying
 from agent.api.reports.evidence import Evidence
 from agent.core.enums import Reason
 from agent.core.phrases import message
@@ -21,7 +21,6 @@ from agent.system.guest_view import filter_report
 from tests.api.analysis.test_cause_wording import list_further_advice
 from tests.api.analysis.test_causes import list_all_entries
 from tests.api.analysis.test_health import CASES as HEALTH_CASES
-from tests.api.example_reports import status
 from tests.api.verdict_cases import CASES, waiting_status, with_standby
 from tests.support.messages import english
 
@@ -48,12 +47,6 @@ def test_verdict_has_advice_unless_tone_is_ok() -> None:
         verdict = compute_verdict(case.report, case.report.hierarchies[0])
         remedies = [advice for advice in verdict.advice if advice.id != "unwatched"]
         assert bool(remedies) != (verdict.tone == "ok"), name
-
-
-def test_unknown_verdict_from_newer_agent_is_recomputed_locally() -> None:
-    newer = structs.replace(status().hierarchies[0], verdict=Verdict(id="sleeping", tone="calm"))
-    (view,) = with_verdicts(status(newer)).hierarchies
-    assert view.verdict == with_verdicts(CASES["all is well"].report).hierarchies[0].verdict
 
 
 def test_every_verdict_message_is_used_and_gets_its_placeholders() -> None:

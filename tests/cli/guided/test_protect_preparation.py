@@ -21,13 +21,12 @@ from agent.cli.parser import parse_arguments
 from agent.runtime.comparison.differences import _mismatch
 from agent.runtime.comparison.needs import Fingerprint
 from agent.runtime.comparison.scope import Scope
-from agent.runtime.comparison.versions import Change
 from agent.services.config_files import disk, service
 from agent.services.config_files.follow import bindings, coverage, loads
 from agent.services.config_files.follow.coverage import Reader
 from agent.services.config_files.follow.messages import Preview
 from agent.services.config_files.follow.preview import SettingsPreview
-from agent.services.config_files.messages import Difference, FileReport
+from agent.services.config_files.messages import Change, Difference, FileReport
 from agent.services.hosts.messages import UnitState
 
 UNIT = "shop-server.service"

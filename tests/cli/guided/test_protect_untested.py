@@ -20,7 +20,8 @@ from agent.cli.guided.protect import command, result, takeover
 from agent.cli.guided.protect.cluster import Plan
 from agent.cli.guided.steps import StepError, recording_failure
 from agent.cli.show.ready import ready_page
-from agent.system.run_record import RECORD_VARIABLE, load_record
+from agent.services.hosts.run_records import load_record
+from agent.system.run_record import RECORD_VARIABLE
 from agent.system.service_view import ServiceView
 from tests.api.example_reports import hierarchy
 from tests.cli.guided.test_protect_procedure import STATELESS, site

@@ -19,7 +19,8 @@ from agent.core.phrases import message
 from agent.i18n import LANGUAGES, texts
 from agent.services.hosts import detached, guided_runs, system
 from agent.services.hosts.messages import ListRuns, Protect, StartPlan
-from agent.system.run_record import RECORD_VARIABLE, load_record
+from agent.services.hosts.run_records import load_record
+from agent.system.run_record import RECORD_VARIABLE
 
 APPLY = Namespace(dry_run=False, yes=True, json=False)
 

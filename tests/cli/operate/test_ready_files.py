@@ -10,8 +10,7 @@ import pytest
 from agent.cli.common.config_files import StandbyFile
 from agent.cli.main import main
 from agent.cli.operate import ready_files
-from agent.runtime.comparison.versions import Change
-from agent.services.config_files.messages import Difference, FileReport, FileState
+from agent.services.config_files.messages import Change, Difference, FileReport, FileState
 from tests.api.example_reports import hierarchy, status
 
 

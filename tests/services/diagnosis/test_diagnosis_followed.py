@@ -12,9 +12,10 @@ from agent.api.analysis.health import with_health
 from agent.api.reports.evidence import Evidence
 from agent.runtime.comparison.history import Verdict, read_files
 from agent.runtime.comparison.scope import Scope
-from agent.runtime.comparison.versions import Change, Side
+from agent.runtime.comparison.versions import Side
 from agent.services.config_files import disk
 from agent.services.config_files.follow.staging import Journal, describe_restore
+from agent.services.config_files.messages import Change
 from tests.services.diagnosis.test_diagnosis_cluster import (
     NO_SPACE,
     TYPO,

@@ -26,11 +26,11 @@ from agent.core.phrases import message
 from agent.i18n import in_english
 from agent.runtime.comparison.directions import describe_copy
 from agent.runtime.comparison.scope import Scope
-from agent.runtime.comparison.versions import Change
 from agent.services.config_files import disk
 from agent.services.config_files.descriptions import describe_error
 from agent.services.config_files.follow import bindings, plan
 from agent.services.config_files.follow.staging import list_paths
+from agent.services.config_files.messages import Change
 from agent.services.hosts.messages import HostError
 from agent.services.hosts.record import pending_preparation_path
 from agent.system.atomic_file import replace_file

@@ -31,15 +31,8 @@ from agent.services.config_files import disk
 from agent.services.config_files.descriptions import describe_error
 from agent.services.config_files.follow import bindings, coverage
 from agent.services.config_files.follow.coverage import Coverage, Reader, Sources
-from agent.services.config_files.follow.messages import (
-    GET_FILE,
-    GET_LISTING,
-    GET_PROOF,
-    TIMEOUT_S,
-    Listing,
-    Proof,
-    Query,
-)
+from agent.services.config_files.follow.messages import TIMEOUT_S, Listing, Proof, Query
+from agent.services.config_files.follow.methods import GET_FILE, GET_LISTING, GET_PROOF
 from agent.services.config_files.follow.placements import Placements
 from agent.services.config_files.follow.proof import Prover
 from agent.services.config_files.messages import FileContent

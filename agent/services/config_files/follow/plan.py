@@ -12,7 +12,8 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from agent.runtime.comparison.history import Verdict
-from agent.runtime.comparison.versions import MISSING, Change
+from agent.runtime.comparison.versions import MISSING
+from agent.services.config_files.messages import Change
 
 
 class Plan(NamedTuple):

@@ -18,7 +18,8 @@ from agent.runtime.comparison.spares import find_spares
 from agent.runtime.context import ServiceContext
 from agent.services.config_files import disk
 from agent.services.config_files.descriptions import describe_error
-from agent.services.config_files.follow.messages import PREVIEW, TIMEOUT_S, Preview, PreviewRequest
+from agent.services.config_files.follow.messages import TIMEOUT_S, Preview, PreviewRequest
+from agent.services.config_files.follow.methods import PREVIEW
 from agent.services.config_files.follow.standby import (
     find_binding,
     find_lack,

@@ -29,25 +29,16 @@ from agent.runtime.comparison.differences import Held
 from agent.runtime.comparison.history import Verdict
 from agent.runtime.comparison.packages import PackageDatabase
 from agent.runtime.comparison.scope import Scope
-from agent.runtime.comparison.versions import MISSING, Change
+from agent.runtime.comparison.versions import MISSING
 from agent.runtime.context import ServiceContext
 from agent.services.config_files import disk
 from agent.services.config_files.descriptions import describe_error
 from agent.services.config_files.follow import bindings, coverage, plan
-from agent.services.config_files.follow.messages import (
-    CATCH_UP,
-    CATCH_UP_S,
-    GET_FILE,
-    GET_LISTING,
-    GET_PROOF,
-    Listing,
-    OwnWords,
-    Proof,
-    Query,
-)
+from agent.services.config_files.follow.messages import Listing, OwnWords, Proof, Query
+from agent.services.config_files.follow.methods import CATCH_UP, CATCH_UP_S, GET_FILE, GET_LISTING, GET_PROOF
 from agent.services.config_files.follow.settings import is_setting
 from agent.services.config_files.follow.staging import StagedSets, list_paths
-from agent.services.config_files.messages import FileContent
+from agent.services.config_files.messages import Change, FileContent
 from agent.system.blocking import DiskRunner
 from agent.system.text import shell_word
 from recovery_kits.contract import CommandFailed
