@@ -91,7 +91,7 @@ async def make_agent(
         Keyring([KEY]),
         state_dir=home / "state",
         runtime_dir=home / "run",
-        version="0.1.0",
+        version="0.7.0",
         platform=platform,
     )
 

@@ -2,6 +2,7 @@
 
 Invariants:
 - Nodes that own no hierarchy are upgraded first, so that a faulty new version is noticed on a standby.
+- No node gets commands if they would mix releases that cannot work together.
 """
 
 from __future__ import annotations
@@ -12,14 +13,19 @@ from collections.abc import Collection, Iterator
 from msgspec import structs
 
 from agent.api.reports import NodeView, PlannedHierarchy, PlanReport, PlanStep, StatusReport, UpgradeStep
+from agent.config.additions import RELEASED_VERSIONS
 from agent.core.ids import NodeId
+from agent.core.protocol_version import OLDEST_SUPPORTED_VERSION
 from agent.plan.incidents import AgentStops
 from agent.plan.outcome import HierarchyOutcome
 from agent.services.what_if import IncidentSimulator
+from agent.system.manual import page
 
 _VERSION = re.compile(r"kagemusha[_-](?P<version>.+?)-\d+\+py")  # Matches the file name of a package.
-# The builds of these releases have the version 0.1.devN+gCOMMIT.
-_RELEASES_BY_COMMIT = {"cb45064": (0, 1, 0), "7f8967e": (0, 2, 0), "6b329d1": (0, 3, 0)}
+# The major and minor number of the oldest release that a cluster may mix with this one.
+OLDEST_SUPPORTED_RELEASE = min(
+    release for release, version in RELEASED_VERSIONS.items() if version >= OLDEST_SUPPORTED_VERSION
+)
 REACHABLE = {"self", "alive"}
 UNMONITORED_REMARK = (
     "While a node's agent is being upgraded, its services are not monitored and do not fail over."
@@ -35,9 +41,12 @@ def upgrade_steps(status: StatusReport, package: str) -> Iterator[UpgradeStep]:
     checks = ["kage status"]
     if any(resource.replicated for hierarchy in status.hierarchies for resource in hierarchy.resources):
         checks.append("kage mirror status")
+    is_refused = bool(explain_refusal(status, package))
     for node in sorted(status.nodes, key=lambda node: len(runs[node.name])):
         skip_reason = ""
-        if node.standing not in REACHABLE:
+        if is_refused:
+            skip_reason = "the cluster cannot change to this package node by node"
+        elif node.standing not in REACHABLE:
             skip_reason = "the node's agent is unreachable; upgrade the node when it is back"
         elif _runs_version(node, package):
             skip_reason = "the node already runs this version"
@@ -50,6 +59,41 @@ def upgrade_steps(status: StatusReport, package: str) -> Iterator[UpgradeStep]:
         )
 
 
+def explain_refusal(status: StatusReport, package: str) -> list[str]:
+    """Return why the cluster cannot change to `package` node by node, and what to do instead. Else return [].
+
+    Only running agents count, as in the package's own check.
+    """
+    oldest, target = format_release(OLDEST_SUPPORTED_RELEASE), package_release(package)[:2]
+    running = {
+        node.name: parse_release(node.version)[:2] for node in status.nodes if node.standing in REACHABLE
+    }
+    if () < target < OLDEST_SUPPORTED_RELEASE:
+        if all(release <= OLDEST_SUPPORTED_RELEASE for release in running.values()):
+            return []
+        reason = f"This cluster cannot be downgraded node by node to a release before {oldest}."
+        return [
+            reason,
+            f"Downgrade every node to {oldest} first, and then follow the manual of that release.",
+        ]
+    older = [name for name, release in running.items() if () < release < OLDEST_SUPPORTED_RELEASE]
+    if not older or target == OLDEST_SUPPORTED_RELEASE:
+        return []
+    names, manual = ", ".join(older), page("docs/how-to/upgrade.md")
+    return [
+        f"This cluster cannot be upgraded node by node, because a release before {oldest} runs on {names}.",
+        f"Way 1: Upgrade every node and worker to {oldest}, one at a time. Then repeat this plan.",
+        "Way 2: Stop ALL agents, install the package on every node and worker, and then start the agents.",
+        "For way 2, if a node is older than 0.3.0, first stop the services and reboot.",
+        f'See "Upgrade an older cluster" in {manual}, also for the required actions.',
+    ]
+
+
+def format_release(release: tuple[int, ...]) -> str:
+    """Return a release as text, such as "0.7.0" for (0, 7)."""
+    return ".".join(map(str, (*release, 0)[:3]))
+
+
 def package_release(package: str) -> tuple[int, ...]:
     """Return the release in a package's file name, such as (0, 3, 0), or () if the name has none."""
     match = _VERSION.search(package.rpartition("/")[2])
@@ -57,9 +101,10 @@ def package_release(package: str) -> tuple[int, ...]:
 
 
 def parse_release(version: str) -> tuple[int, ...]:
-    """Return the release of a version, such as (0, 3, 0), or () if it is unknown."""
-    if re.match(r"0\.1[.~]+dev", version):
-        return _RELEASES_BY_COMMIT.get(version.partition("+g")[2][:7], ())
+    """Return the release of a version, such as (0, 7, 0), or () if it is unknown.
+
+    A development build counts as the release that it precedes.
+    """
     numbers = re.match(r"(\d{1,9})\.(\d{1,9})(?:\.(\d{1,9}))?", version)
     return tuple(map(int, numbers.groups("0"))) if numbers else ()
 
@@ -71,8 +116,8 @@ def _commands(node: NodeView, package: str, checks: list[str]) -> list[str]:
     is_downgrade = bool(release) and release < parse_release(node.version)
     apt = "apt install --allow-downgrades" if is_downgrade else "apt install"
     install = f"{'dnf install' if package.endswith('.rpm') else apt} {path}"
-    # An older agent may load a setting with which it cannot start a resource. 0.1.0 has no `kage ready`.
-    return [install, *checks, "kage ready"] if is_downgrade and release >= (0, 2) else [install, *checks]
+    # An older agent may load a setting with which it cannot start a resource.
+    return [install, *checks, "kage ready"] if is_downgrade else [install, *checks]
 
 
 def _runs_version(node: NodeView, package: str) -> bool:
@@ -125,7 +170,9 @@ async def plan_upgrade(
         )
         for name, course in worst.items()
     ]
-    remarks = [*upgrade_blockers(status, notes), *skipped, *([UNMONITORED_REMARK] if bars else [])]
+    remarks = [*explain_refusal(status, package), *upgrade_blockers(status, notes), *skipped]
+    if bars:
+        remarks.append(UNMONITORED_REMARK)
     return PlanReport(event="upgrade", name=package, hierarchies=hierarchies, remarks=remarks)
 
 

@@ -28,7 +28,7 @@ from agent.system.text import sanitize
 
 if IS_LINUX:
     from agent.cli.common.host_checks import run_host_checks
-    from agent.cli.common.upgrade_warnings import describe_script_probes
+    from agent.cli.common.script_probes import describe_script_probes
 
 
 def check(options: Namespace) -> int:

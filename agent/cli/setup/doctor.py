@@ -17,7 +17,8 @@ from agent.cli.common.host_checks import run_host_checks
 from agent.cli.common.jobs import describe_configured_jobs
 from agent.cli.common.proxy_warnings import find_proxy_warnings
 from agent.cli.common.resync_estimate import describe_coarse_bitmaps, describe_full_resync
-from agent.cli.common.upgrade_warnings import describe_script_probes, find_upgrade_warnings
+from agent.cli.common.script_probes import describe_script_probes
+from agent.cli.common.upgrade_warnings import find_upgrade_warnings
 from agent.cli.ui.terminal import print_error, print_json
 from agent.config.errors import ConfigError
 from agent.config.local_node import local_node

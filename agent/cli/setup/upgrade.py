@@ -10,11 +10,16 @@ from pathlib import Path
 from agent import version
 from agent.api.client import AgentClient
 from agent.api.reports import ConfigReport, StatusReport, UpgradeStep
-from agent.api.reports.balancers import BALANCERS
-from agent.api.views.upgrade_plan import package_release, parse_release, upgrade_blockers, upgrade_steps
+from agent.api.views.upgrade_plan import (
+    explain_refusal,
+    format_release,
+    package_release,
+    parse_release,
+    upgrade_blockers,
+    upgrade_steps,
+)
 from agent.cli import exits
-from agent.cli.common.proxy_warnings import find_proxy_warnings
-from agent.cli.common.upgrade_warnings import Undetectable, crossed_actions
+from agent.cli.common.upgrade_warnings import crossed_actions, find_behaviour_changes
 from agent.cli.ui.terminal import print_error, print_json
 from agent.config.additions import RELEASED_VERSIONS, find_additions
 from agent.config.errors import ConfigError
@@ -29,16 +34,17 @@ def show_plan(options: Namespace) -> int:
     """Print the warnings to resolve first, and then each node's upgrade commands, without running them."""
     client = AgentClient(options.socket)
     status, active = client.status(), client.config()
-    warnings = _downgrade_warnings(active, str(options.package))
-    warnings += _bitmap_warnings(client, status, str(options.package))
-    warnings += _upgrade_warnings(status, active, str(options.package), options.socket)
-    steps = list(upgrade_steps(status, str(options.package)))
+    package = str(options.package)
+    refusal = explain_refusal(status, package)
+    warnings = [*_downgrade_warnings(active, package), *_upgrade_warnings(status, active, package)]
+    steps = list(upgrade_steps(status, package))
     if options.json:
         print_json(steps)
-        for warning in warnings:
+        for warning in (*refusal, *warnings):
             print_error(warning)
     else:
-        sys.stdout.write(sanitize(_format_plan(steps, [*upgrade_blockers(status, active.notes), *warnings])))
+        comments = [*refusal, *upgrade_blockers(status, active.notes), *warnings]
+        sys.stdout.write(sanitize(_format_plan([] if refusal else steps, comments)))
     return exits.OK
 
 
@@ -60,29 +66,8 @@ def _downgrade_warnings(active: ConfigReport, package: str) -> list[str]:
     return [*warnings, advice] if warnings else []
 
 
-def _bitmap_warnings(client: AgentClient, status: StatusReport, package: str) -> list[str]:
-    """Return the steps for each mirror whose bitmap a release before 0.5.0 does not support."""
-    has_mirror = any(resource.replicated for view in status.hierarchies for resource in view.resources)
-    if not has_mirror or not () < package_release(package) < (0, 5):
-        return []
-    warnings = []
-    for mirror in client.mirrors():
-        details = mirror.nodes[mirror.owner].details if mirror.owner else None
-        bitmap, tag = details.bitmap if details else None, mirror.tag
-        convert = f"kage mirror rebuild-bitmap {tag} --kind coarse"
-        if bitmap is None:
-            warnings.append(f"If {tag} has a fine bitmap, start the mirror and run {convert}")
-        elif bitmap.fine or bitmap.wrapped:
-            steps = f"{convert}, and then " if bitmap.fine else ""
-            warnings.append(
-                f"Resolve before downgrading: the older release does not support the fine bitmap of {tag}, "
-                f"and would stop the service. Run {steps}kage switchover {mirror.hierarchy}"
-            )
-    return warnings
-
-
-def _upgrade_warnings(status: StatusReport, active: ConfigReport, package: str, socket: Path) -> list[str]:
-    """Return the required actions of the releases that the upgrade crosses, and what cannot be checked."""
+def _upgrade_warnings(status: StatusReport, active: ConfigReport, package: str) -> list[str]:
+    """Return the required actions and the changes of behaviour of an upgrade, or why they are unknown."""
     target, lines = package_release(package), list[str]()
     if target[:2] > parse_release(version())[:2]:
         lines.append(
@@ -92,7 +77,7 @@ def _upgrade_warnings(status: StatusReport, active: ConfigReport, package: str, 
         )
     actions = crossed_actions(status, target)
     kinds = {resource.kit for view in status.hierarchies for resource in view.resources}
-    if not actions and kinds.isdisjoint(BALANCERS):
+    if not actions:
         return lines
     if missing := sorted(kinds.difference(kits())):  # An unpacked package has only the built-in kits.
         cause = f"this command lacks the kit {', '.join(missing)}"
@@ -105,16 +90,13 @@ def _upgrade_warnings(status: StatusReport, active: ConfigReport, package: str, 
             *lines,
             "The required actions cannot be checked. Run this command as root on the newest node.",
         ]
-    lines += map(_describe, find_proxy_warnings(config, socket))
+    for finding in find_behaviour_changes(config, actions):
+        lines.append(f"Changed behaviour: {_describe(finding)}")
     for action in sorted(actions, key=lambda action: action.is_due_afterwards):
         when = "After every node has" if action.is_due_afterwards else "Before you install"
-        heading = f"{when} {'.'.join(map(str, action.release))}{' (advice)' if action.is_advice else ''}"
+        heading = f"{when} {format_release(action.release)}{' (advice)' if action.is_advice else ''}"
         lines += [f"{heading}: {_describe(finding)}" for finding in action.find(config)]
-    undetectable = [action.condition for action in actions if isinstance(action.detector, Undetectable)]
-    if undetectable:
-        notes = page("docs/reference/earlier-releases.md")  # All such actions belong to release 0.4.0.
-        lines.append(f'See "Action required" in {notes} if you have any of these, which cannot be detected:')
-    return [*lines, *(f"- {condition}" for condition in undetectable)]
+    return lines
 
 
 def _describe(finding: Finding) -> str:
@@ -127,10 +109,9 @@ def _format_plan(steps: list[UpgradeStep], warnings: list[str]) -> str:
         runs = f"runs {', '.join(step.runs)}" if step.runs else "runs no hierarchies"
         head = f"# {step.node}, {step.version or 'version unknown'}, {runs}"
         lines += [f"{head}: {step.why_not}" if step.why_not else head, *step.commands]
-    lines += [
-        (
+    if steps:
+        lines.append(
             "# Continue with the next node when `kage status` shows the previous one as up, with no new "
             "warnings."
         )
-    ]
     return "\n".join(lines) + "\n"

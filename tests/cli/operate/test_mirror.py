@@ -294,27 +294,6 @@ def test_status_recommends_fine_bitmap_after_large_resync(
     assert [hint in text for text in found] == [True] * bool(hint)
 
 
-@pytest.mark.parametrize(
-    ("version", "bitmap", "steps"),
-    [
-        ("0.4.0", {"fine": True, "wrapped": True}, ["--kind coarse", "kage switchover"]),
-        ("0.4.0", {"fine": False, "wrapped": True}, ["kage switchover"]),
-        ("0.4.0", {"fine": False}, []),
-        ("0.4.0", None, ["--kind coarse"]),
-        ("0.5.1", {"fine": True, "wrapped": True}, []),
-    ],
-)
-def test_downgrade_plan_names_conversion_of_fine_bitmap(
-    kage, agent, capsys, monkeypatch, version, bitmap, steps
-):
-    report = mirror_report(BOTH, db_01=kit_details(role="source", bitmap=bitmap), db_02=target_details())
-    monkeypatch.setattr("agent.api.client.AgentClient.mirrors", lambda _client: [report])
-    agent.statuses = [BOTH]
-    assert kage("upgrade", "--plan", f"./kagemusha_{version}-1+py3.11_amd64.deb") == 0
-    plan = capsys.readouterr().out
-    assert [step for step in ("--kind coarse", "kage switchover") if step in plan] == steps
-
-
 @pytest.mark.parametrize("size_bytes", [None, 0, 64 << 30])
 def test_status_shows_what_a_crash_would_resync_if_that_is_known(
     kage, agent, capsys, monkeypatch, size_bytes

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
-from agent.api.views.upgrade_plan import parse_release
-from agent.cli.common.upgrade_warnings import REQUIRED_ACTIONS, Undetectable
+from agent.api.views.upgrade_plan import OLDEST_SUPPORTED_RELEASE, parse_release
+from agent.cli.common.upgrade_warnings import REQUIRED_ACTIONS
 from tests.api.example_reports import status
 from tests.machines.settings import overlay
 from tests.support.capabilities import ROOT as ROOT_USER
@@ -32,20 +32,15 @@ db-02 = "10.0.1.2"
 [hierarchy.app]
 nodes = ["db-01", "db-02"]
 """
-SCRIPT = {"kit": "generic", "id": "shop"} | dict.fromkeys(("restore", "remove", "quick_check"), "/bin/true")
 UNIT = {"kit": "systemd", "unit": "shop.service"}
-WEB = UNIT | {"health-check": {"port": 8080}}
 MIRROR = {"kit": "mirror", "name": "data", "port": 10809, "disk": "/dev/sdb"}
-ROUTE = {"kit": "route", "destination": "10.1.0.10/32", "device": "eth0", "route_tables_by": "vip"}
-TAGGED = ROUTE | {"route_tables_by": "tag:cluster=garoon"}
-BEFORE, AFTER = "Before you install 0.4.0: ", "After every node has 0.4.0: "
 
 
 def changelog_rows():
-    """Yield the release, the condition, the timing and the urgency of each action from release 0.4.0 on."""
+    """Yield the release, the condition, the timing and the urgency of each action of a supported release."""
     for version, section in re.findall(r"(?ms)^## (\d\S+)(.*?)(?=^## |\Z)", CHANGELOG):
         actions = re.search(r"(?ms)^### (Action required|Recommended checks)$(.*?)(?=^#|\Z)", section)
-        if actions is None or parse_release(version) < (0, 4):
+        if actions is None or parse_release(version) < OLDEST_SUPPORTED_RELEASE:
             continue
         is_afterwards = False
         for line in filter(None, actions[2].splitlines()):
@@ -57,7 +52,7 @@ def changelog_rows():
                 yield parse_release(version), condition, is_afterwards, actions[1] != "Action required"
 
 
-def test_every_required_action_has_detector_or_reason():
+def test_every_required_action_has_detector():
     rows = set(changelog_rows())
     entries = {
         (action.release, action.condition, action.is_due_afterwards, action.is_advice)
@@ -65,17 +60,13 @@ def test_every_required_action_has_detector_or_reason():
     }
     assert not rows - entries, "Add these rows to REQUIRED_ACTIONS in agent/cli/common/upgrade_warnings.py."
     assert not entries - rows, "The changelog lacks these."
-    for action in REQUIRED_ACTIONS:
-        assert (
-            action.detector.reason if isinstance(action.detector, Undetectable) else callable(action.detector)
-        )
 
 
 @pytest.fixture
 def plan(kage, agent, capsys, monkeypatch):
     """Provide a function that returns the plan for a cluster with one resource, `shop`."""
 
-    def run(resource, installed=("0.3.0", "0.4.0"), target="0.4.0", **hierarchy):
+    def run(resource, installed=("0.7.0", "0.7.0"), target="0.8.0", **hierarchy):
         changes = {f"hierarchy.app.{key}": value for key, value in hierarchy.items()}
         text = overlay(BASE, {"hierarchy.app.resource.shop": resource, **changes})
         monkeypatch.setattr("tests.api.fake_agent.TEXT", text)
@@ -90,36 +81,17 @@ def plan(kage, agent, capsys, monkeypatch):
     return run
 
 
-@pytest.mark.parametrize(
-    ("affected", "unaffected", "expected"),
-    [
-        (SCRIPT, UNIT, f"{BEFORE}.*shop.*probe_include"),
-        (WEB, WEB | {"timeouts": {"restore": "90s"}}, f"{BEFORE}.*shop.*timeouts.restore.*start_timeout"),
-        (WEB, UNIT | {"health-check": {"port": 8080, "start_timeout": "90s"}}, "start_timeout"),
-        (WEB, UNIT | {"health-check": {"port": 8080, "check": "tcp"}}, "start_timeout"),
-        (WEB, {"kit": "track", "health-check": {"port": 8080}}, "start_timeout"),
-        (UNIT | {"failover": False, "local_recovery": False}, UNIT | {"failover": False}, "local_recovery"),
-        (MIRROR | {"mode": "async"}, MIRROR, f"{BEFORE}.*max_lag_bytes"),
-        (TAGGED, ROUTE, f"{BEFORE}.*drift"),
-        (ROUTE | {"route_tables_by": "tag:kagemusha-garoon=vip"}, TAGGED, f"{AFTER}.*kage aws setup"),
-        (MIRROR, MIRROR | {"fast_resync": True}, f"{AFTER}.*fast_resync"),
-        (UNIT, UNIT | {"guard": True}, f"{AFTER}.*guard = true"),
-    ],
-)
-def test_plan_names_action_only_for_affected_resource(plan, affected, unaffected, expected):
-    assert re.search(expected, plan(affected))
-    assert not re.search(expected, plan(unaffected))
+@pytest.mark.parametrize("value", [None, "0.5", "0.6", "0.7"])
+def test_plan_previews_the_behaviour_of_a_hierarchy_without_the_newest_defaults(plan, value):
+    output = plan(UNIT, **({"defaults": value} if value else {}))
+    assert ("so app will be judged more strictly" in output) == (value != "0.7")
+    assert ("Leave `defaults` as it is" in output) == (value != "0.7")
+    assert "defaults =" not in output
 
 
-@pytest.mark.parametrize("key", ["probe_include", "probe_exclude"])
-def test_plan_ignores_script_in_a_probe_list(plan, key):
-    assert "probe_" not in plan(SCRIPT, target="0.5.0", **{key: ["shop"]})
-
-
-def test_plan_advises_to_verify_the_mirrors_of_earlier_releases(plan):
-    advice = r"After every node has 0.6.0 \(advice\): .*shop.*kage mirror verify"
-    assert re.search(advice, plan(MIRROR, ("0.5.0", "0.5.0"), "0.6.0"))
-    assert not re.search(advice, plan(UNIT, ("0.5.0", "0.5.0"), "0.6.0"))
+def test_plan_names_only_the_mirror_with_fast_resync(plan):
+    assert re.search("fast_resync .* shop will resync .*convert", plan(MIRROR | {"fast_resync": True}))
+    assert "fast_resync" not in plan(MIRROR)
 
 
 @pytest.mark.parametrize("check", ["initramfs.*kage doctor", "full-resync.*kage mirror verify"])
@@ -129,47 +101,32 @@ def test_plan_advises_the_checks_of_0_7_0_only_for_a_mirror(plan, check):
     assert not re.search(advice, plan(UNIT, ("0.6.0", "0.6.0"), "0.7.0"))
 
 
-def test_plan_names_the_page_that_explains_the_undetectable_actions(plan):
-    page = re.search(r'See "Action required" in (\S+) if', plan(UNIT))[1]
-    conditions = [item.condition for item in REQUIRED_ACTIONS if isinstance(item.detector, Undetectable)]
-    assert conditions
-    assert [text for text in conditions if f"| {text} |" not in (ROOT / page).read_text()] == []
-
-
-def test_plan_names_disabled_metadata_only_if_cluster_uses_aws(plan, monkeypatch, tmp_path):
-    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "")  # Otherwise the file's value outlasts this test.
-    (tmp_path / "environment").write_text("AWS_EC2_METADATA_DISABLED=True\n")
-    assert "METADATA" not in plan(ROUTE)
-    monkeypatch.setenv("KAGE_ENVIRONMENT_FILE", str(tmp_path / "environment"))
-    assert ("METADATA" in plan(ROUTE), "METADATA" in plan(UNIT)) == (True, False)
-
-
 @pytest.mark.parametrize(
-    ("installed", "target", "releases"),
+    ("installed", "target", "is_crossed"),
     [
-        (("0.1.dev1500+g6b329d11", "0.5.0"), "0.5.0", ["0.4.0", "0.5.0"]),
-        (("0.3.0", "0.3.0"), "0.4.0", ["0.4.0"]),
-        (("0.4.0", ""), "0.5.0~~dev7", ["0.5.0"]),
-        (("0.5.0.dev7", "0.5.0"), "0.5.0", []),
-        (("0.5.0", "0.4.0"), "0.4.0", []),
+        (("0.7.0", "0.8.0"), "0.8.0", True),
+        (("0.7.0", ""), "0.8.0~~dev7", True),
+        (("0.6.0", "0.6.0"), "0.8.0", True),
+        (("0.6.0", "0.6.0"), "0.7.0", False),
+        (("0.8.0.dev7", "0.8.0"), "0.8.0", False),
+        (("0.8.0", "0.8.0"), "0.8.0", False),
+        (("0.8.0", "0.7.0"), "0.7.0", False),
     ],
 )
-def test_plan_names_only_releases_that_upgrade_crosses(plan, installed, target, releases):
-    output = plan(SCRIPT, installed, target)
-    assert re.findall(r"Before you install ([\d.]+).*probe_include", output) == releases
-    assert ("# - A monitor that runs" in output) == ("0.4.0" in releases)
+def test_plan_names_only_releases_that_upgrade_crosses(plan, installed, target, is_crossed):
+    assert ("Changed behaviour" in plan(UNIT, installed, target)) == is_crossed
 
 
 def test_plan_for_later_release_refers_to_command_of_package(plan, monkeypatch):
-    monkeypatch.setattr("agent.cli.setup.upgrade.version", lambda: "0.5.0")
-    assert "package's own command" in plan(UNIT, target="0.6.0")
-    assert "package's own command" not in plan(UNIT, target="0.5.1")
+    monkeypatch.setattr("agent.cli.setup.upgrade.version", lambda: "0.8.0")
+    assert "package's own command" in plan(UNIT, target="0.9.0")
+    assert "package's own command" not in plan(UNIT, target="0.8.1")
 
 
 def test_action_that_is_due_afterwards_remains_once_the_last_node_is_upgraded(plan, monkeypatch):
-    monkeypatch.setattr("agent.cli.common.upgrade_warnings.has_moved_data", lambda: True)
-    printed = plan(SCRIPT, installed=("0.5.0", "0.5.0"), target="0.5.0")
-    assert "After every node has 0.5.0 (advice): `kage protect`" in printed
+    monkeypatch.setattr("agent.cli.common.upgrade_warnings.READD_RULE", Path(__file__))
+    printed = plan(MIRROR, installed=("0.8.0", "0.8.0"))
+    assert "After every node has 0.8.0: udev" in printed
     assert "Before you install" not in printed
 
 

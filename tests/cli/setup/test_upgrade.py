@@ -9,6 +9,7 @@ import json
 import pytest
 from msgspec import structs
 
+from agent.api.reports import StatusReport
 from agent.api.views.upgrade_plan import package_release
 from agent.config.additions import RELEASED_VERSIONS
 from tests.api.example_reports import hierarchy, peer, status
@@ -16,7 +17,7 @@ from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage
 from tests.released.checkout import VERSIONS
 
-DEB, RPM = "kagemusha_0.2.0~rc1-1+py3.11_amd64.deb", "/root/kagemusha-0.2.0-1+py3.11.x86_64.rpm"
+DEB, RPM = "kagemusha_0.8.0~rc1-1+py3.11_amd64.deb", "/root/kagemusha-0.8.0-1+py3.11.x86_64.rpm"
 
 
 @pytest.mark.parametrize(("owner", "order"), [("db-01", ["db-02", "db-01"]), ("db-02", ["db-01", "db-02"])])
@@ -32,10 +33,11 @@ def test_upgrade_plan_uses_package_manager_matching_file(
     kage: Kage, agent: FakeAgent, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert kage("upgrade", "--plan", DEB) == 0
-    lines = capsys.readouterr().out.splitlines()
-    assert lines[0].startswith("# db-02, 0.1.0, runs no hierarchies")
+    output = capsys.readouterr().out
+    lines = output[output.index("# db-02, ") :].splitlines()
+    assert lines[0].startswith("# db-02, 0.7.0, runs no hierarchies")
     assert lines[1:3] == [f"apt install ./{DEB}", "kage status"]
-    assert lines[3].startswith("# db-01, 0.1.0, runs groupware")
+    assert lines[3].startswith("# db-01, 0.7.0, runs groupware")
     assert kage("upgrade", "--plan", RPM) == 0
     assert f"dnf install {RPM}" in capsys.readouterr().out.splitlines()
 
@@ -54,7 +56,7 @@ def test_upgrade_plan_skips_upgraded_or_unreachable_node_with_reason(
     before = status()
     mine = next(each for each in before.nodes if each.name == "db-01")
     for other, why in (
-        (structs.replace(peer(), version="0.2.0rc1"), "the node already runs this version"),
+        (structs.replace(peer(), version="0.8.0rc1"), "the node already runs this version"),
         (peer("lost", "dead"), "the node's agent is unreachable; upgrade the node when it is back"),
     ):
         agent.statuses = [structs.replace(before, nodes=[mine, other])]
@@ -74,30 +76,80 @@ def test_upgrade_plan_lists_only_transient_warnings_as_blockers(
     ]
 
 
+def with_versions(*versions: str, standing: str = "alive") -> StatusReport:
+    """Return the status in which db-01 and its peer db-02 have the given versions."""
+    own, other = status().nodes
+    nodes = [
+        structs.replace(own, version=versions[0]),
+        structs.replace(other, version=versions[1], standing=standing),
+    ]
+    return structs.replace(status(), nodes=nodes)
+
+
+@pytest.mark.parametrize("package", [(DEB,), ()])
+@pytest.mark.parametrize(
+    ("versions", "older"),
+    [(("0.6.0", "0.7.0"), "db-01"), (("0.7.0", "0.1.dev2013+g6b329d11"), "db-02")],
+)
+def test_plan_beside_an_older_agent_gives_both_ways_and_no_commands(
+    kage, agent, capsys, package, versions, older
+):
+    agent.statuses = [with_versions(*versions)]
+    assert kage("upgrade", "--plan", *package) == 0
+    lines = capsys.readouterr().out.splitlines()
+    assert f"cannot be upgraded node by node, because a release before 0.7.0 runs on {older}." in lines[0]
+    assert lines[1].startswith("# Way 1: Upgrade every node and worker to 0.7.0")
+    assert lines[2].startswith("# Way 2: Stop ALL agents")
+    assert [line for line in lines if not line.startswith("#")] == []
+    assert kage("upgrade", "--plan", *package, "--json") == 0
+    captured = capsys.readouterr()
+    assert [step["commands"] for step in json.loads(captured.out)] == [[], []]
+    assert "Stop ALL agents" in captured.err
+
+
+@pytest.mark.parametrize(
+    ("report", "package"),
+    [
+        (with_versions("0.7.0", "0.6.0", standing="lost"), DEB),
+        (with_versions("0.7.0", "", standing="never-heard"), DEB),
+        (with_versions("0.7.0.dev17+g22ce8f85", "0+unknown"), DEB),
+        (with_versions("0.6.0", "0.4.0"), "kagemusha_0.7.0-1+py3.11_amd64.deb"),
+    ],
+)
+def test_plan_has_commands_unless_a_running_agent_is_too_old_for_the_package(
+    kage, agent, capsys, report, package
+):
+    agent.statuses = [report]
+    assert kage("upgrade", "--plan", package) == 0
+    assert f"apt install ./{package}" in capsys.readouterr().out.splitlines()
+
+
+@pytest.mark.parametrize("version", ["0.6.0", "0.1~~dev2013+g6b329d117"])
+def test_plan_refuses_a_downgrade_that_skips_the_previous_release(kage, agent, capsys, version):
+    agent.statuses = [with_versions("0.8.0", "0.7.0")]
+    assert kage("upgrade", "--plan", f"kagemusha_{version}-1+py3.11_amd64.deb") == 0
+    output = capsys.readouterr().out
+    assert "Downgrade every node to 0.7.0 first" in output
+    assert "apt install" not in output
+
+
 NEW_SETTINGS = """
-[hierarchy.app]
-avoid = ["reports"]
-[hierarchy.app.resource.address]
-kit = "ip"
-device = "auto"
+[notify.pager]
+kind = "script"
+command = ["/bin/true"]
+include_output = true
 """
 
 
 @pytest.mark.parametrize(
     ("version", "unsupported"),
-    [
-        ("0.1~~dev2013+g6b329d117", {'device = "auto"'}),
-        ("0.3.0", {'device = "auto"'}),
-        ("0.1~~dev900+g7f8967e2a", {'device = "auto"', "hierarchy.app.avoid"}),
-        ("0.10.0", set()),
-        ("renamed", set()),
-    ],
+    [("0.7.0", {"notify.pager.include_output"}), ("0.10.0", set()), ("renamed", set())],
 )
 def test_plan_for_older_package_lists_unsupported_settings_and_checks_readiness(
     kage, agent, capsys, monkeypatch, version, unsupported
 ):
     monkeypatch.setattr("tests.api.fake_agent.TEXT", NEW_SETTINGS)
-    nodes = [structs.replace(node, version="0.4.0") for node in status().nodes]
+    nodes = [structs.replace(node, version="0.8.0") for node in status().nodes]
     agent.statuses = [structs.replace(status(), nodes=nodes)]
     package = f"./kagemusha_{version}-1+py3.11_amd64.deb"
     assert kage("upgrade", "--plan", package) == 0
@@ -113,14 +165,6 @@ def test_every_recorded_release_has_a_protocol_version(version):
     assert package_release(f"kagemusha_{version}-1+py3.11_amd64.deb")[:2] in RELEASED_VERSIONS
 
 
-def test_plan_for_release_0_4_lists_the_records_that_are_data(kage, agent, capsys, monkeypatch):
-    text = '[cluster]\nid = "5d1c0b7e"\nvip = "10.1.0.10"\n[unprotected.app]\nid = "1"\nnode = "a"\n'
-    monkeypatch.setattr("tests.api.fake_agent.TEXT", text)
-    assert kage("upgrade", "--plan", "./kagemusha_0.4.0-1+py3.11_amd64.deb") == 0
-    listed = {line.partition("does not support ")[2] for line in capsys.readouterr().out.splitlines()}
-    assert listed == {"", "cluster.vip", "unprotected.app"}
-
-
 def test_upgrade_without_plan_option_exits_2(kage: Kage, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         kage("upgrade")
@@ -132,7 +176,7 @@ def test_upgrade_plan_says_how_to_add_a_kit_that_the_unpacked_package_lacks(kage
     view = hierarchy()
     own = structs.replace(view.resources[0], kit="oracle")
     agent.statuses = [status(structs.replace(view, resources=[own, *view.resources[1:]]))]
-    assert kage("upgrade", "--plan", "kagemusha_0.7.0-1+py3.11_amd64.deb") == 0
+    assert kage("upgrade", "--plan", DEB) == 0
     output = capsys.readouterr().out
     assert "lacks the kit oracle. Add it with: pip --python " in output
     assert "as root" not in output

@@ -266,9 +266,9 @@ def test_plan_rounds_no_outage_to_zero(agent: FakeAgent, socket_path: Path) -> N
 def test_plan_supports_upgrade_and_config_apply(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    assert kage("plan", "upgrade", "kagemusha_0.2.0-1+py3.11_amd64.deb", "--json") == 0
+    assert kage("plan", "upgrade", "kagemusha_0.8.0-1+py3.11_amd64.deb", "--json") == 0
     told = json.loads(capsys.readouterr().out)
-    assert (told["event"], told["name"]) == ("upgrade", "kagemusha_0.2.0-1+py3.11_amd64.deb")
+    assert (told["event"], told["name"]) == ("upgrade", "kagemusha_0.8.0-1+py3.11_amd64.deb")
     file = write_config(tmp_path)
     assert kage("plan", "config", "apply", str(file)) == 0
     assert f"would: {file.read_text().splitlines()[0]}" in capsys.readouterr().out

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli.common.upgrade_warnings import describe_script_probes
+from agent.cli.common.script_probes import describe_script_probes
 from agent.config.load import parse
 from recovery_kits.registry import kits
 from tests.cluster.cluster import Cluster, now_ms
