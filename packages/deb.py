@@ -7,9 +7,9 @@ import shutil
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from packages.maintainer_scripts import read_scripts
 from packages.target import BuildTarget, call, native_version
 
-SCRIPTS = Path(__file__).parent / "scripts"
 CONTROL = """\
 Package: kagemusha
 Version: {version}
@@ -45,10 +45,9 @@ def build_deb(tree: Path, version: str, target: BuildTarget, *, epoch: str, out:
                 version=native, machine=target.debian_machine, python=target.python, size_kib=_size_kib(tree)
             )
         )
-        common = (SCRIPTS / "common.sh").read_text()
-        for script in sorted((SCRIPTS / "deb").iterdir()):
-            destination = control / script.name
-            destination.write_text(f"#!/bin/sh\nset -e\n{common}\n{script.read_text()}")
+        for name, script in read_scripts("deb").items():
+            destination = control / name
+            destination.write_text(f"#!/bin/sh\nset -e\n{script}")
             destination.chmod(0o755)
         # zstd is ten times as fast as xz and gives the same size, because the large files are already
         # compressed.

@@ -6,9 +6,9 @@ import os
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from packages.maintainer_scripts import read_scripts
 from packages.target import BuildTarget, call, native_version
 
-SCRIPTS = Path(__file__).parent / "scripts"
 SPEC = """\
 Name: kagemusha
 Version: {version}
@@ -92,8 +92,4 @@ def _files(tree: Path) -> list[str]:
 
 
 def _scriptlets() -> list[str]:
-    common = (SCRIPTS / "common.sh").read_text()
-    return [
-        f"%{script.name}\nset -e\n" + f"{common}\n{script.read_text()}".replace("%", "%%")
-        for script in sorted((SCRIPTS / "rpm").iterdir())
-    ]
+    return [f"%{name}\nset -e\n{script.replace('%', '%%')}" for name, script in read_scripts("rpm").items()]

@@ -3,6 +3,7 @@
 # Invariants:
 # - No script starts, stops or modifies a protected application. A stopping agent notifies its peers, which then do
 #   not take over, and its applications keep running (KillMode=process).
+# - A refusal comes before anything is stopped or changed.
 
 unit=kagemusha.service
 console=kagemusha-console.service
@@ -11,6 +12,19 @@ was_running=/run/kagemusha.was-running
 
 has_systemd() { # False in a chroot or a container.
     [ -d /run/systemd/system ]
+}
+
+# Fail if preflight.py refuses the installation. The build sets the three variables in preinst and pre. A check that
+# cannot run does not refuse, because this package may be the repair of a broken installation.
+check_preconditions() {
+    for python in /opt/kagemusha/bin/python python3; do
+        "$python" -I -S -c '' 2>/dev/null || continue
+        code=0
+        printf '%s' "$preflight" | timeout 60 "$python" -I -S - "$oldest_release" "$oldest_protocol" || code=$?
+        [ $code -ne 3 ] || return 1
+        [ $code -eq 0 ] || echo "kagemusha: the check for older agents failed. The installation continues." >&2
+        return 0
+    done
 }
 
 # Warn if this node owns a hierarchy whose standbys have not been upgraded yet. The upgrade continues regardless.

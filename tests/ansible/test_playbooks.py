@@ -14,6 +14,7 @@ import pytest
 from tests.ansible.site import ADDRESSES, PLAYBOOK, VIP, Site, changed_hosts
 from tests.machines.machine import wait_until
 from tests.packaging import build_cache
+from tests.released.checkout import PREVIOUS_RELEASE, VERSIONS
 from tests.support.capabilities import CLONE, SYSTEMD, installed, needs, program
 from tests.systemd.systemd_container import TIMEOUT_S
 
@@ -23,6 +24,7 @@ pytestmark = [
 ]
 
 PATCH, REBOOT = "kagemusha.cluster.patch", "touch /run/reboot-required"
+PREVIOUS_VERSION = VERSIONS[PREVIOUS_RELEASE].rpartition(".")[0]
 CONFIG_FILE, DOWNTIME = "/etc/kagemusha/cluster.toml", "--extra-vars=kagemusha_allow_downtime=true"
 DEGRADED = "--extra-vars=kagemusha_allow_degraded=true"
 REDIS = {"name": "redis", "units": ["redis"], "host": "db-01", "options": {"check": "tcp://:6379"}}
@@ -272,9 +274,9 @@ def install(site: Site, packages: Path) -> None:
     site.boxes["db-01"].run("systemctl", "start", "redis")
 
 
-def form_without_ansible(site: Site) -> None:
+def form_without_ansible(site: Site, packages: Path | None = None) -> None:
     """Run Redis on db-01 with CONFIG, which the role could also have done, but more slowly."""
-    install(site, build_cache.current())
+    install(site, packages or build_cache.current())
     owner = site.boxes["db-01"]
     owner.run("systemctl", "stop", "redis")
     addresses = "".join(f'{node} = "{address}"\n' for node, address in ADDRESSES.items())
@@ -347,11 +349,11 @@ def test_killed_patch_continues_and_reboots_no_node_while_a_voter_is_down(site: 
 @pytest.mark.parametrize("site", [True], ids=["witness"], indirect=True)
 def test_killed_upgrade_of_the_previous_release_continues(site: Site) -> None:
     owner, standby, _ = site.boxes.values()
-    install(site, build_cache.released("f90a3c59"))
+    install(site, build_cache.released(PREVIOUS_RELEASE))
     site.set_variables(kagemusha_watchdog=False, kagemusha_applications=[REDIS], kagemusha_init_options=[])
     site.play("site.yml", DOWNTIME, "--extra-vars=kagemusha_package=")
     pid = owner.unit_property("redis", "MainPID")
-    assert package_versions(site) == ["0.5"] * 3
+    assert package_versions(site) == [PREVIOUS_VERSION] * 3
 
     def is_half_upgraded() -> bool:
         is_paused = standby.path("/run/kagemusha.was-running").exists()
@@ -359,10 +361,32 @@ def test_killed_upgrade_of_the_previous_release_continues(site: Site) -> None:
 
     site.play("site.yml", killed_when=is_half_upgraded)
     output = site.play("site.yml", "--limit=db-01", "-e", "kagemusha_timeout=2", succeeds=False)
-    assert ("db-02 is not reachable" in output, package_versions(site)[0]) == (True, "0.5")
+    assert ("db-02 is not reachable" in output, package_versions(site)[0]) == (True, PREVIOUS_VERSION)
     site.play("site.yml")
-    assert "0.5" not in package_versions(site)
+    assert PREVIOUS_VERSION not in package_versions(site)
     assert changed_hosts(site.play("site.yml")) == set()
+    assert owner.unit_property("redis", "MainPID") == pid
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("site", [True], ids=["witness"], indirect=True)
+def test_older_cluster_is_upgraded_only_with_all_agents_stopped(site: Site) -> None:
+    owner, standby, witness = site.boxes.values()
+    form_without_ansible(site, build_cache.released("439d0f86"))
+    site.set_variables(kagemusha_applications=[])
+    pid = owner.unit_property("redis", "MainPID")
+
+    assert "cannot work beside an agent that is older than 0.7.0" in site.play("site.yml", succeeds=False)
+    standby.run("systemctl", "stop", "kagemusha")
+    output = site.play("site.yml", "--limit=db-02", DEGRADED, succeeds=False)
+    assert "cannot work beside the agents on db-01" in output
+    assert package_versions(site) == ["0.6"] * 3
+
+    for box in (owner, witness):
+        box.run("systemctl", "stop", "kagemusha")
+    site.play("site.yml", DEGRADED)
+    assert "0.6" not in package_versions(site)
+    assert {box.unit_property("kagemusha", "ActiveState") for box in site.boxes.values()} == {"active"}
     assert owner.unit_property("redis", "MainPID") == pid
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from packages.deb import build_deb
+from packages.rpm import build_rpm
 from packages.target import BuildTarget
 from packages.wheel import source_date_epoch, wheel_version
 from tests.packaging import build_cache
@@ -48,6 +49,45 @@ class BuildArtifacts:
         if not tree.exists():
             shutil.copytree(self.tree, tree, symlinks=True, ignore=shutil.ignore_patterns("site-packages"))
         return dataclasses.replace(self, tree=tree)
+
+
+@dataclass(frozen=True)
+class PackageManager:
+    """The build function and the commands of one package manager."""
+
+    name: str
+    build: PackageBuilder
+    install: str
+    upgrade: str
+    remove: str
+    query: str  # It prints the version of the installed package.
+
+
+# On Debian, rpm does not know the host's packages, so the RPM's dependencies are not resolved.
+RPM = "rpm --dbpath /var/lib/rpm-scratch"
+RPM_QUERY = f"{RPM} -q --queryformat '%{{VERSION}}' kagemusha"
+DPKG_QUERY = "dpkg-query -Wf '${Status}:${Version}' kagemusha | sed 's/^install ok installed://; s/-.*//'"
+MANAGERS = (
+    PackageManager(
+        "dpkg", build_deb, "dpkg --install", "dpkg --install", "dpkg --remove kagemusha", DPKG_QUERY
+    ),
+    PackageManager(
+        "rpm", build_rpm, f"{RPM} -i --nodeps", f"{RPM} -U --nodeps", f"{RPM} -e kagemusha", RPM_QUERY
+    ),
+)
+
+
+@pytest.fixture(scope="session", params=MANAGERS, ids=lambda each: each.name)
+def manager(request: pytest.FixtureRequest) -> PackageManager:
+    manager: PackageManager = request.param
+    return manager
+
+
+@pytest.fixture(scope="session")
+def versions(built: BuildArtifacts, manager: PackageManager) -> tuple[Path, Path]:
+    """Build packages of an older and a newer version, without libraries so that they install quickly."""
+    bare = built.without_libraries()
+    return bare.package(manager.build, "0.9.0rc1"), bare.package(manager.build, "0.9.0")
 
 
 @pytest.fixture(scope="session")

@@ -8,20 +8,17 @@ import gzip
 import os
 import re
 import subprocess
-from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
-import pytest
 from msgspec import structs
 
 from agent.cli.parser import build_parser
 from agent.cli.parser.introspection import iter_subcommands
 from packages.deb import build_deb
-from packages.rpm import build_rpm
 from packages.wheel import wheel_version
 from tests.api.example_reports import peer, status
-from tests.packaging.conftest import BuildArtifacts, PackageBuilder
+from tests.packaging.conftest import BuildArtifacts, PackageManager
 from tests.packaging.pages import build_check
 from tests.packaging.scratch import ScratchRoot
 
@@ -29,39 +26,7 @@ AS_UNPRIVILEGED_USER = "setpriv --reuid 65534 --regid 65534 --clear-groups"
 CLUSTER = "/usr/share/doc/kagemusha/examples/garoon/cluster.toml"
 
 
-@dataclass(frozen=True)
-class PackageManager:
-    """The build function and the install, upgrade and remove commands of one package manager."""
-
-    name: str
-    build: PackageBuilder
-    install: str
-    upgrade: str
-    remove: str
-
-
-# On Debian, rpm does not know the host's packages, so the RPM's dependencies are not resolved.
-RPM = "rpm --dbpath /var/lib/rpm-scratch"
-MANAGERS = (
-    PackageManager("dpkg", build_deb, "dpkg --install", "dpkg --install", "dpkg --remove kagemusha"),
-    PackageManager("rpm", build_rpm, f"{RPM} -i --nodeps", f"{RPM} -U --nodeps", f"{RPM} -e kagemusha"),
-)
-
-
 CONSOLE = "try-restart kagemusha-console.service"  # Restarts the console only if it is running.
-
-
-@pytest.fixture(scope="session", params=MANAGERS, ids=lambda each: each.name)
-def manager(request: pytest.FixtureRequest) -> PackageManager:
-    manager: PackageManager = request.param
-    return manager
-
-
-@pytest.fixture(scope="session")
-def versions(built: BuildArtifacts, manager: PackageManager) -> tuple[Path, Path]:
-    """Build packages of an older and a newer version, without libraries so that they install quickly."""
-    bare = built.without_libraries()
-    return bare.package(manager.build, "0.9.0rc1"), bare.package(manager.build, "0.9.0")
 
 
 def test_installed_package_is_self_contained(

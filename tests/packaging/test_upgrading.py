@@ -1,6 +1,4 @@
-"""Tests of a package upgrade from each release under a real systemd, including failed and repeated
-upgrades.
-"""
+"""Tests of a package upgrade under a real systemd, including refused, failed and repeated upgrades."""
 
 from __future__ import annotations
 
@@ -16,7 +14,7 @@ from tests.machines.machine import Machine, wait_until
 from tests.packaging import build_cache
 from tests.packaging.conftest import BuildArtifacts
 from tests.packaging.smoke import CONFIG
-from tests.released.checkout import RELEASED, ReleaseNotFoundError
+from tests.released.checkout import PREVIOUS_RELEASE, RELEASED, ReleaseNotFoundError
 from tests.support.capabilities import SYSTEMD, require
 from tests.support.reset_guard import PROGRAM
 from tests.support.suites import newest_in_ci
@@ -66,6 +64,20 @@ class Node:
         assert int(status) == code, output
         return output
 
+    def start_released_agent(self) -> None:
+        """Install the released package, and wait until its agent runs the hierarchy."""
+        config = CONFIG.replace('quorum = "none"', 'quorum = "none"\nstartup_grace = "1s"') + SHOP
+        self.sh("dpkg --install /opt/released.deb && kage keygen")
+        self.sh(f"cat >/etc/kagemusha/cluster.toml <<'END'\n{config}\nEND\nkage check")
+        self.box.run(*PROGRAM, "/etc/kagemusha/cluster.toml")
+        self.sh("systemctl enable --now kagemusha")
+        self.wait_in_service()
+
+    def print_plan(self) -> str:
+        """Unpack the new package, and return the plan that its command prints beside the released agent."""
+        self.sh("cd /opt; dpkg-deb --extract new.deb new")
+        return self.sh("cd /opt; new/opt/kagemusha/bin/python -I new/opt/kagemusha/bin/kage upgrade --plan")
+
     def agent_pid(self) -> str:
         """Return the agent's PID, or "0" if the agent is not running."""
         return self.box.unit_property("kagemusha", "MainPID")
@@ -91,7 +103,7 @@ class Node:
         return tree
 
 
-@pytest.fixture(params=newest_in_ci(RELEASED))
+@pytest.fixture
 def node(built: BuildArtifacts, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Node]:
     require(SYSTEMD)
     (released,) = build_cache.released(request.param).glob("*.deb")
@@ -104,24 +116,19 @@ def node(built: BuildArtifacts, tmp_path: Path, request: pytest.FixtureRequest) 
 
 
 @pytest.mark.cluster
+@pytest.mark.parametrize("node", [PREVIOUS_RELEASE], indirect=True)
 def test_application_keeps_running_through_failed_and_repeated_upgrades(
     node: Node, built: BuildArtifacts
 ) -> None:
-    config = CONFIG.replace('quorum = "none"', 'quorum = "none"\nstartup_grace = "1s"') + SHOP
     node.sh("cd /opt; dpkg --compare-versions $(dpkg -f released.deb Version) lt $(dpkg -f new.deb Version)")
-    node.sh("dpkg --install /opt/released.deb && kage keygen")
-    node.sh(f"cat >/etc/kagemusha/cluster.toml <<'END'\n{config}\nEND\nkage check")
-    node.box.run(*PROGRAM, "/etc/kagemusha/cluster.toml")
-    node.sh("systemctl enable --now kagemusha")
-    node.wait_in_service()
+    node.start_released_agent()
     till, agent = node.sh("cat /run/till.pid"), node.agent_pid()
     identity = node.sh("cd /etc/kagemusha; sha256sum *")
 
-    # The unpacked package plans the upgrade with its own code, beside the released agent.
-    node.sh("cd /opt; dpkg-deb --extract new.deb new")
-    plan = node.sh("cd /opt; new/opt/kagemusha/bin/python -I new/opt/kagemusha/bin/kage upgrade --plan")
+    plan = node.print_plan()
     assert "# db-01, " in plan
     assert "cannot be checked" not in plan
+    assert "so shop will be judged more strictly" in plan
 
     # With a corrupt package, dpkg rolls back to the released version and restarts its agent.
     node.sh("head -c 9000000 /opt/new.deb >/opt/damaged.deb")
@@ -149,6 +156,31 @@ def test_application_keeps_running_through_failed_and_repeated_upgrades(
     assert node.sh("cat /run/till.pid; kill -0 $(cat /run/till.pid)") == till
     assert node.sh("cat /mnt/disk/done") == "restore\n"
     assert node.sh("cd /etc/kagemusha; sha256sum *") == identity
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("node", newest_in_ci(RELEASED[:-1]), indirect=True)
+def test_package_refuses_beside_an_older_agent_until_it_is_stopped(node: Node, built: BuildArtifacts) -> None:
+    node.start_released_agent()
+    till, agent = node.sh("cat /run/till.pid"), node.agent_pid()
+    query = "dpkg-query --showformat='${Status} ${Version}' --show kagemusha; kage --version"
+    installed = node.sh(query)
+    assert installed.startswith("install ok installed ")
+    assert "cannot be upgraded node by node" in node.print_plan()
+
+    output = node.sh("dpkg --install /opt/new.deb", code=1)
+    assert "cannot work beside an agent that is older than 0.7.0" in output
+    assert "- db-01 runs 0." in output
+    assert (node.sh(query), node.agent_pid(), node.sh("dpkg --audit kagemusha")) == (installed, agent, "")
+    node.wait_in_service()
+
+    node.sh("systemctl stop kagemusha && dpkg --install /opt/new.deb")
+    assert node.agent_pid() == "0"  # The operator starts it once every node has the package.
+    node.sh("systemctl start kagemusha")
+    node.wait_in_service()
+    assert node.sh("kage --version") == f"kage {wheel_version(built.wheel)}\n"
+    assert node.sh("cat /run/till.pid; kill -0 $(cat /run/till.pid)") == till
+    assert node.sh("cat /mnt/disk/done") == "restore\n"
 
 
 def test_missing_release_commit_error_suggests_git_fetch() -> None:

@@ -27,6 +27,16 @@ member: {description: Whether the host has a cluster's configuration., returned:
 cluster: {description: The cluster's name. It is empty without a running agent., returned: success, type: str}
 owned: {description: The hierarchies that the node owns., returned: success, type: list, elements: str}
 departing: {description: Whether the node has run kage leave., returned: success, type: bool}
+release:
+  description: The major and minor version of the running agent. It is empty without one.
+  returned: success
+  type: list
+  elements: int
+oldest_release:
+  description: The major and minor version of the oldest peer that the given package allows, if any.
+  returned: success
+  type: list
+  elements: int
 needs_reboot: {description: Whether an installed update needs a reboot., returned: success, type: bool}
 needs_install: {description: Whether the given package is not fully installed., returned: success, type: bool}
 """
@@ -67,6 +77,22 @@ def is_installed(module: AnsibleModule, package: str) -> bool:
     return code == 0 and wanted == module.run_command(present, expand_user_and_vars=False)[1]
 
 
+def parse_release(version: str) -> list[int]:
+    """Return the major and minor number of a version, or [] if it has none."""
+    match = re.match(r"(\d+)\.(\d+)", version)
+    return [int(number) for number in match.groups()] if match else []
+
+
+def read_oldest_release(module: AnsibleModule, package: str) -> list[int]:
+    """Return the oldest release beside which the file `package` installs, or [] if it names none."""
+    if package.endswith(".deb"):
+        argv = ["dpkg-deb", "--info", package, "preinst"]
+    else:
+        argv = ["rpm", "--query", "--package", "--scripts", package]
+    match = re.search(r"(?m)^oldest_release=(.+)", module.run_command(argv, expand_user_and_vars=False)[1])
+    return parse_release(match[1]) if match else []
+
+
 def main() -> None:
     """Run the module."""
     module = AnsibleModule(argument_spec={"package": {"type": "path"}}, supports_check_mode=True)
@@ -79,6 +105,8 @@ def main() -> None:
         cluster=status.get("cluster", ""),
         owned=[view["name"] for view in status.get("hierarchies", ()) if view["owner"] == status["node"]],
         departing=bool(status.get("departing")),
+        release=parse_release(status.get("version", "")),
+        oldest_release=read_oldest_release(module, package) if package else [],
         needs_reboot=needs_reboot(module),
         needs_install=bool(package) and not is_installed(module, package),
     )

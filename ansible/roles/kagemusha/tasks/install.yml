@@ -7,6 +7,10 @@
   diff: false
   register: kagemusha_copy
 
+- name: Check the running agents on behalf of the hosts that have none
+  ansible.builtin.include_tasks: check_releases.yml
+  when: kagemusha_host.cluster is falsy
+
 - name: Compare the new hosts' package with the given one
   kagemusha.cluster.info:
     package: "{{ kagemusha_package_copy }}"

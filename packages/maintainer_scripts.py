@@ -1,0 +1,28 @@
+"""Assemble the maintainer scripts of the Debian package and the RPM from the parts in `scripts`."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+
+from agent.api.views.upgrade_plan import OLDEST_SUPPORTED_RELEASE, format_release
+from agent.core.protocol_version import OLDEST_SUPPORTED_VERSION
+
+SCRIPTS = Path(__file__).parent / "scripts"
+_BEFORE_UNPACKING = {"preinst", "pre"}
+
+
+def read_scripts(package_format: str) -> dict[str, str]:
+    """Return the shell code of each maintainer script of the format "deb" or "rpm", by name."""
+    common = (SCRIPTS / "common.sh").read_text()
+    variables = {
+        # The Ansible module `info` reads this line from the package.
+        "oldest_release": format_release(OLDEST_SUPPORTED_RELEASE),
+        "oldest_protocol": str(OLDEST_SUPPORTED_VERSION),
+        "preflight": (SCRIPTS / "preflight.py").read_text(),
+    }
+    assignments = "".join(f"{name}={shlex.quote(value)}\n" for name, value in variables.items())
+    return {
+        path.name: f"{common}\n{assignments if path.name in _BEFORE_UNPACKING else ''}{path.read_text()}"
+        for path in sorted((SCRIPTS / package_format).iterdir())
+    }
