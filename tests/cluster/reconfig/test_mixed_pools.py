@@ -1,4 +1,4 @@
-"""Tests drains, rule switches and a managed pool in a cluster in which some agents run a release."""
+"""Tests drains, rule switches and a managed pool while some agents run an earlier release."""
 
 from __future__ import annotations
 
@@ -12,24 +12,27 @@ import pytest
 
 from agent.api.errors import ApiError
 from agent.api.reports.balancers import PoolDetails
+from packages.scripts import preflight
 from tests.cluster.services.test_pools import Shop
 from tests.kits.haproxy.clients import http_request
-from tests.released.checkout import LATER_RELEASES, VERSIONS, release_environment
+from tests.released.checkout import PREVIOUS_RELEASE, release_environment
 from tests.support.capabilities import CGROUPS, NAMESPACES, require
 from tests.support.control_groups import control_group
 from tests.support.waiting import wait_until
 from tests.support.workers import POOL_TIMEOUT_S, WORKERS
 
-pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.parametrize("release", LATER_RELEASES)]
+pytestmark = [pytest.mark.long, pytest.mark.cluster]
 
+OLDER_RELEASE = "439d0f86"
+ALL_PREVIOUS = dict.fromkeys(("a", "b", *WORKERS), PREVIOUS_RELEASE)
 RULE = '[rule.closed]\npaths = ["/health"]\nanswer = "status 403"\non = false\n'
 
 
-@pytest.fixture(params=[("a", "w1"), ("b", "w2", "w3")], ids=["old-coordinator", "new-coordinator"])
-def shop(request: pytest.FixtureRequest, release: str) -> Iterator[Shop]:
-    """Provide a cluster with two instances, in which the nodes in the parameter run the release.
+@pytest.fixture
+def shop(releases: dict[str, str]) -> Iterator[Shop]:
+    """Provide a cluster with two instances, in which the nodes in `releases` run those releases.
 
-    Node a is the coordinator, and node b runs the load balancer, so the two always differ in their version.
+    Node a is the coordinator, and node b runs the load balancer.
     """
     require(CGROUPS, NAMESPACES)
     with ExitStack() as stack:
@@ -39,9 +42,10 @@ def shop(request: pytest.FixtureRequest, release: str) -> Iterator[Shop]:
         config = shop.home / "cluster.toml"
         text = config.read_text().replace('nodes = ["a"]', 'nodes = ["b"]')
         config.write_text(text.replace("[pool.shop]\n", "[pool.shop]\nleast = 2\nmost = 2\n") + RULE)
-        released = {"program": (sys.executable, "-P", "-m", "agent.cli.main"), **release_environment(release)}
+        program = (sys.executable, "-P", "-m", "agent.cli.main")
         for node in ("a", "b", *WORKERS):
-            shop.agents[node] = shop.start(node, **(released if node in request.param else {}))
+            released = {"program": program, **release_environment(releases[node])} if node in releases else {}
+            shop.agents[node] = shop.start(node, **released)
         responders = set[str]()  # A backend is also "up" before its first check, so wait for responses.
 
         def both_serve() -> bool:
@@ -50,13 +54,12 @@ def shop(request: pytest.FixtureRequest, release: str) -> Iterator[Shop]:
             return len(responders) == len(backends(shop, "up")) == 2
 
         wait_until(both_serve, POOL_TIMEOUT_S)
-        assert is_released(shop, request.param[0], release)
         yield shop
 
 
-def is_released(shop: Shop, node: str, release: str) -> bool:
-    """Return whether the agent of a voting node reports the version of the release."""
-    return shop.agents[node].api.status().version == f"0+{release}"
+def is_released(shop: Shop, node: str) -> bool:
+    """Return whether the agent of a voting node reports the version of the previous release."""
+    return shop.agents[node].api.status().version == f"0+{PREVIOUS_RELEASE}"
 
 
 def backends(shop: Shop, *states: str) -> list[str]:
@@ -67,7 +70,24 @@ def backends(shop: Shop, *states: str) -> list[str]:
     return []
 
 
-def test_drain_rule_switch_and_roll_work_across_releases(shop: Shop, release: str) -> None:
+@pytest.mark.parametrize(
+    "releases", [ALL_PREVIOUS | {"w2": OLDER_RELEASE}, ALL_PREVIOUS], ids=["older", "supported"]
+)
+def test_package_finds_an_older_worker(
+    shop: Shop, releases: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for voter in "ab":
+        monkeypatch.setattr(preflight, "SOCKET", str(shop.home / voter / "run/agent.sock"))
+        found = preflight.find_old_agents("0.7.0", 7)
+        assert len(found) == (releases["w2"] == OLDER_RELEASE), found
+
+
+@pytest.mark.parametrize(
+    "releases",
+    [dict.fromkeys(nodes, PREVIOUS_RELEASE) for nodes in (("a", "w1"), ("b", "w2", "w3"))],
+    ids=["old-coordinator", "new-coordinator"],
+)
+def test_drain_rule_switch_and_roll_work_across_releases(shop: Shop) -> None:
     first, _ = backends(shop, "up")
     upgrade = shop.home / "upgrade"
     upgrade.write_text(f"#!/bin/sh\necho $KAGE_NODE >> {shop.home}/updated\necho 2 > {shop.home}/version\n")
@@ -81,11 +101,9 @@ def test_drain_rule_switch_and_roll_work_across_releases(shop: Shop, release: st
             for node, on, status in ((begins, True, 403), (ends, False, 200)):
                 assert shop.agents[node].api.switch_rule("closed", on=on).accepted
                 assert http_request(shop.at, "/health")[0] == status
-        (upgraded,) = (node for node in "ab" if not is_released(shop, node, release))
-        has_maintenance = VERSIONS[release] != "0.2.0"
-        assert shop.agents[upgraded].api.maintain("shop", for_ms=60_000).accepted == has_maintenance
-        if has_maintenance:
-            assert shop.agents[upgraded].api.maintain("shop", for_ms=0).accepted
+        (upgraded,) = (node for node in "ab" if not is_released(shop, node))
+        assert shop.agents[upgraded].api.maintain("shop", for_ms=60_000).accepted
+        assert shop.agents[upgraded].api.maintain("shop", for_ms=0).accepted
         assert shop.agents["b"].api.order_pool("shop", "roll", program=str(upgrade), settle_s=0.1).accepted
         wait_until(lambda: (pool := shop.pool("b")) is not None and not pool.rolling, 3 * POOL_TIMEOUT_S)
     assert sorted((shop.home / "updated").read_text().split()) == list(WORKERS)

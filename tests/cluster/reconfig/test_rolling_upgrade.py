@@ -1,4 +1,4 @@
-"""Tests a rolling upgrade from each released version to this one, and back, while the service runs."""
+"""Tests a rolling upgrade from the previous release to this one, and back, while the service runs."""
 
 from __future__ import annotations
 
@@ -7,26 +7,12 @@ from contextlib import contextmanager
 
 import pytest
 
-from agent.config.tables import new_hierarchy_keys
-from agent.services.hosts.messages import Inspect
-from tests.cluster.cluster import MAX_OUTAGE_S, RESOURCE, TIMEOUT_S, Cluster, now_ms
+from tests.cluster.cluster import MAX_OUTAGE_S, TIMEOUT_S, Cluster, now_ms
 from tests.machines.lab import CONFIG, HIERARCHY, NODES
-from tests.machines.settings import Settings, overlay
-from tests.released.checkout import FIRST_RELEASE, RELEASED, VERSIONS
-from tests.support.suites import newest_in_ci
+from tests.machines.settings import overlay
+from tests.released.checkout import PREVIOUS_RELEASE
 
 pytestmark = pytest.mark.cluster
-
-# Agents before 0.3.0 read only the original spellings of keys, and the example uses the preferred ones.
-ORIGINAL_SPELLINGS: Settings = {
-    f"{RESOURCE}.cyde_5_0.timeouts": None,
-    f"{RESOURCE}.cyde_5_0.limits": {
-        "restore": "60s",
-        "remove": "30s",
-        "quick_check": "10s",
-        "recover": "60s",
-    },
-}
 
 
 @contextmanager
@@ -113,37 +99,17 @@ def apply_change(cluster: Cluster, node: str, failure_timeout: str) -> None:
     assert {cluster.kage(peer, "config", "show")["text"] for peer in NODES} == {text}
 
 
-def check_key_of_0_4_0(cluster: Cluster, release: str) -> None:
-    """Check that db-02 rejects a key of 0.4.0 unless db-01, which runs `release`, can load it."""
-    check: Settings = {f"{RESOURCE}.cyde_5_0.health-check": {"port": 80, "start_timeout": "1min"}}
-    api = cluster.api("db-02")
-    response = api.apply_config(overlay(api.config().text, check), dry_run=True)
-    assert not response.accepted
-    if VERSIONS[release] in {"0.2.0", "0.3.0"}:
-        assert "start_timeout" in response.text
-        assert "requires a newer agent than db-01" in response.text
-    else:  # db-01 has read the key and tried the check, on whose port nothing listens.
-        assert "Connection refused" in response.text
-
-
-def check_newer_settings_are_withheld(cluster: Cluster, release: str) -> None:
-    """Check that db-02 neither proposes nor accepts the settings that `release` on db-01 cannot load."""
+def check_newer_settings_are_withheld(cluster: Cluster) -> None:
+    """Check that db-02 rejects a setting that the previous release on db-01 cannot load."""
     api = cluster.api("db-02")
     trusted = {"notify.trusted": {"kind": "script", "command": ["/bin/true"], "include_output": True}}
     response = api.apply_config(overlay(api.config().text, trusted), dry_run=True)
     assert "include_output" in response.text
     assert "requires a newer agent than db-01" in response.text
-    if VERSIONS[release] == "0.7.0":
-        return
-    proposed = new_hierarchy_keys(api.host("db-02", Inspect(hierarchy="new")).protocol_version)
-    assert proposed == ({"defaults": "0.6"} if VERSIONS[release] == "0.6.0" else {})
-    text = overlay(api.config().text, {f"hierarchy.{HIERARCHY}.defaults": "0.7"})
-    assert "requires a newer agent than db-01" in api.apply_config(text, dry_run=True).text
 
 
-@pytest.mark.parametrize("dark", [ORIGINAL_SPELLINGS], indirect=True, ids=["original-spellings"])
-@pytest.mark.parametrize("release", newest_in_ci(RELEASED))
-def test_rolling_upgrade_in_either_order_keeps_service_running(dark: Cluster, release: str) -> None:
+def test_rolling_upgrade_in_either_order_keeps_service_running(dark: Cluster) -> None:
+    release = PREVIOUS_RELEASE
     for node in NODES:
         dark.install(node, release)
     dark.start()
@@ -156,18 +122,11 @@ def test_rolling_upgrade_in_either_order_keeps_service_running(dark: Cluster, re
     assert told["db-01"] == f"0+{release}" != told["db-02"]
     assert dark.peer("db-02").version == told["db-01"]
     dark.wait_until(lambda: not warnings(dark), TIMEOUT_S, "neither takes the other's file for another one")
-    if release == FIRST_RELEASE:
-        assert {event["node"] for event in dark.kage("db-02", "events")} == {"db-02"}, "it has no peer RPC"
-    else:
-        for node, failure_timeout in (("db-01", "21min"), ("db-02", "22min")):
-            check_peer_rpc(dark, node)
-            apply_change(dark, node, failure_timeout)
-        respelled = dark.api("db-02").config().text.replace("limits", "timeouts")
-        response = dark.api("db-02").apply_config(respelled, dry_run=True)
-        assert response.accepted == (VERSIONS[release] != "0.2.0"), response.text
-        assert response.accepted or "requires a newer agent than db-01" in response.text
-        check_key_of_0_4_0(dark, release)
-        check_newer_settings_are_withheld(dark, release)
+    for node, failure_timeout in (("db-01", "21min"), ("db-02", "22min")):
+        check_peer_rpc(dark, node)
+        apply_change(dark, node, failure_timeout)
+    check_newer_settings_are_withheld(dark)
+    assert dark.events("db-02", "peer-unsupported") == []
     assert "unreadable" not in dark.status("db-01").counters.dropped
     for to, asked_at in (("db-02", "db-02"), ("db-01", "db-01"), ("db-02", "db-01"), ("db-01", "db-02")):
         switch_over(dark, to, asked_at)

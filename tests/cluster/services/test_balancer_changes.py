@@ -17,7 +17,7 @@ from tests.machines.plain import ENVIRONMENT, START_TIMEOUT_S
 from tests.machines.reference import CONFIG, agent_argv, false_on_api_error
 from tests.machines.settings import Settings
 from tests.machines.supervisor import SupervisedAgent
-from tests.released.checkout import release_environment
+from tests.released.checkout import PREVIOUS_RELEASE, release_environment
 from tests.support.capabilities import ROOT, needs, program
 from tests.support.logs import LOGS
 from tests.support.reset_guard import PROGRAM
@@ -28,7 +28,6 @@ Start = Callable[..., ForwardingLab]
 MODES = ("proxy", "self", "nat", "direct")
 # This sequence contains every ordered pair of modes.
 TOUR = [MODES[int(index)] for index in "0102031213230"]
-RELEASE = "05dac57c"  # The first release that forwards packets.
 COUNT = 30
 _first_ports = itertools.count(10_000, COUNT)
 
@@ -220,8 +219,8 @@ def test_connections_survive_flush_and_downgrade_and_upgrade(start: Start) -> No
         flush()
     for node in lab.nodes:
         lab.agents[node].crash()  # This leaves the hold tables behind.
-        restart(node, {**ENVIRONMENT, **release_environment(RELEASE)})
-        assert lab.api(node).status().version == f"0+{RELEASE}"
+        restart(node, {**ENVIRONMENT, **release_environment(PREVIOUS_RELEASE)})
+        assert lab.api(node).status().version == f"0+{PREVIOUS_RELEASE}"
     del groups[0]  # A proxy's connections do not survive a move.
     for node in ("lb-2", "lb-1"):
         lab.switch_over(node)
