@@ -234,7 +234,7 @@ class FakeAgent:
         if "refuse" in text:
             return PlanReport(event="config-apply", name=name, refused=f"would: {text}", hierarchies=[])
         report = move_plan(PlanWanted(event="in-service", name=name))
-        return replace(report, event="config-apply", remarks=[f"would: {text}"])
+        return replace(report, event="config-apply", remarks=[f"would: {text}"], interruptions=[])
 
     async def forecast_interruptions(self, text: str | None, name: str = "") -> list[Any]:
         return []

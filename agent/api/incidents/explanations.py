@@ -4,7 +4,7 @@ An incident's `why` is the symptom that has opened it, and identifies it. The pa
 
 Invariants:
 - An entry replaces a symptom only if it concerns the same service, node and kind of fault.
-- The result uses only phrases that every release can render, because any voter may repeat the page.
+- The result uses only phrases that the previous release can render, because any voter may repeat the page.
 """
 
 from __future__ import annotations

@@ -52,7 +52,7 @@ def _mirror(commands: CommandGroup) -> None:
                 "--kind",
                 choices=("fine", "coarse"),
                 metavar="KIND",
-                help="convert the bitmap: fine shortens resyncs, and coarse prepares a downgrade to 0.4.0",
+                help="convert the bitmap: fine shortens resyncs, and coarse reverts that conversion",
             )
     throttle = actions.add(
         "throttle", "operate.mirror:throttle", "limit the rate at which a mirror is resynced or verified"

@@ -220,7 +220,7 @@ def test_interruption_leaves_the_service_blocked_until_a_repetition_finishes(dis
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("cause", ["failed check", "not confirmed", "failed snapshot", "old node"])
+@pytest.mark.parametrize("cause", ["failed check", "not confirmed", "failed snapshot"])
 def test_nothing_is_erased_without_its_preconditions(disks, monkeypatch, cause):
     def fail(*_arguments):
         raise StepError(cause)
@@ -231,11 +231,9 @@ def test_nothing_is_erased_without_its_preconditions(disks, monkeypatch, cause):
             disks.verdict = ("failed", cause)
         elif cause == "failed snapshot":
             monkeypatch.setattr(Disks, "await_backup", fail)
-        elif cause == "old node":
-            monkeypatch.setattr("agent.cli.guided.restore.procedure.OPERATION_VERSION", 99)
         monkeypatch.setattr("agent.cli.guided.restore.procedure.confirm_by_typing", lambda *_: False)
         result = await app.kage("a", FRESH.removesuffix(" --yes") if cause == "not confirmed" else FRESH)
-        assert {"old node": "release 0.6.0"}.get(cause, cause) in result.stderr
+        assert cause in result.stderr
         await cluster.until(lambda: cluster.hosts_running(UNIT))
         assert (disks.erasures, disks.undo, cluster["b"].status().operations) == (0, {}, [])
 

@@ -86,10 +86,7 @@ def test_finished_restart_does_not_make_next_agent_start_resource_in_maintenance
 
 
 @both_scopes
-@pytest.mark.parametrize("is_old", [False, True])
-def test_failed_stop_aborts_restart_and_restores_service(
-    name: str, is_old: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_stop_aborts_restart_and_restores_service(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     original, busy = VirtualKit.remove, set[str]()
 
     async def remove(kit: VirtualKit) -> None:
@@ -99,8 +96,6 @@ def test_failed_stop_aborts_restart_and_restores_service(
 
     monkeypatch.setattr(VirtualKit, "remove", remove)
     monkeypatch.setattr(VirtualKit, "force_remove", remove)
-    if is_old:
-        monkeypatch.setattr("agent.api.views.cluster.RESTART_VERSION", 99)
 
     async def scenario(cluster: VirtualCluster) -> None:
         await cluster.start(CONFIG)
@@ -108,11 +103,9 @@ def test_failed_stop_aborts_restart_and_restores_service(
         result = await cluster["b"].kage("restart", name)
         assert (result.code, set(cluster["a"].running)) == (1, ALL)
         assert "it is busy. app is in service on a again" in result.stderr
-        assert ("If this command is interrupted, run: kage start" in result.stdout) is is_old
-        if not is_old:
-            alarms = await succeed(cluster, "events", "--severity", "alarm")
-            assert "The restart was aborted because web" in alarms
-            assert "stays down" not in alarms
+        alarms = await succeed(cluster, "events", "--severity", "alarm")
+        assert "The restart was aborted because web" in alarms
+        assert "stays down" not in alarms
         busy.clear()
         await succeed(cluster, "restart", name, on="b")
 
