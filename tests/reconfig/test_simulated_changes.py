@@ -51,6 +51,23 @@ def test_apply_waits_for_rolling_restart_that_fences_no_node() -> None:
     simulate(scenario)
 
 
+def test_key_defaults_is_added_changed_and_removed_without_a_restart() -> None:
+    async def scenario(cluster: VirtualCluster) -> None:
+        plain = cluster_toml("ab")
+        await cluster.start(plain)
+        agents = [cluster[name].agent for name in "ab"]
+        file = cluster["b"].config_file.with_name("new.toml")
+        for line in ('defaults = "0.7"\n', 'defaults = "0.5"\n', ""):
+            text = plain.replace("[hierarchy.app]\n", f"[hierarchy.app]\n{line}")
+            file.write_text(text)
+            assert (await cluster["b"].kage("config", "apply", str(file))).code == exits.OK
+            assert [agent.config.text for agent in agents] == [text, text]
+        assert [cluster[name].agent for name in "ab"] == agents
+        assert not cluster.happened("stopped")
+
+    simulate(scenario)
+
+
 def test_change_that_deletes_resources_on_two_owners_is_applied() -> None:
     async def scenario(cluster: VirtualCluster) -> None:
         text = cluster_toml(NODES, preset="conservative", hierarchies={"app": "ab", "batch": "ba"})

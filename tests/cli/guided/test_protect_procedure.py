@@ -519,6 +519,14 @@ def test_repeated_command_needs_a_standby_only_if_it_has_something_to_add(site):
     assert "b is not reachable" in site.refuse(STATELESS)
 
 
+def test_key_defaults_is_neither_written_nor_removed(site):
+    site.succeed(STATELESS)
+    assert "defaults" not in site.agents.hierarchies["app"]
+    site.agents.text = site.agents.text.replace("[hierarchy.app]\n", '[hierarchy.app]\ndefaults = "0.6"\n')
+    site.succeed(f"{STATELESS} --vip 192.0.2.10")
+    assert site.agents.hierarchies["app"]["defaults"] == "0.6"
+
+
 def test_address_is_added_to_a_protected_unit_without_preparing_the_standby_again(site):
     site.succeed(STATELESS)
     site.succeed(f"{STATELESS} --vip 192.0.2.10")
