@@ -403,7 +403,7 @@ class Site:
             (advice, "describe_data_packages"),
             (advice.CodeProposals, "describe"),
             (discovery, "compare_entries data_entries"),
-            (jobs, "describe_jobs"),
+            (jobs, "describe_service_jobs"),
             (mirror_setup, "list_free_disks needs_mdadm_change"),
             (Outage, "_arrange_repetition"),
             (Preparation, "plan_steps"),
