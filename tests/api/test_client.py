@@ -228,7 +228,7 @@ def test_client_ignores_unknown_fields_from_newer_agent(
     newer["nodes"][0]["zone"] = "a"
     other = tmp_path / "newer.sock"
     with canned_server(other, http_response(json.dumps(newer).encode())):
-        assert AgentClient(other).status() == with_verdicts(agent.status())
+        assert AgentClient(other).status() == agent.status()
 
 
 def test_starting_agent_is_distinguished_from_missing_agent(tmp_path: Path) -> None:

@@ -42,7 +42,7 @@ ADDED_FIELDS = {
     "takeover-needs": {"directories"},
 }
 # The JSON fields that the previous release sends, but reads only from peers of even earlier releases.
-RETIRED_FIELDS = {"configuration": {"earlier"}}
+RETIRED_FIELDS = {"configuration": {"earlier"}, "host": {"outdated"}}
 # The topics that the previous release sends only to peers of even earlier releases.
 RETIRED_TOPICS = {"relied-on", "stop-with"}
 ZLIB_HEADER = b"x"  # No JSON document begins with it.
