@@ -98,10 +98,6 @@ class Versions:
         """Return the latest version, which is the active one, or None if the history is empty."""
         return self._all[-1] if self._all else None
 
-    def find(self, number: int) -> Version | None:
-        """Return the most recent version with this number, or None if there is none."""
-        return next((version for version in reversed(self._all) if version.number == number), None)
-
     def set_order(self, order: str) -> None:
         """Set the order of the latest version, which an earlier release did not record."""
         self._all[-1] = msgspec.structs.replace(self._all[-1], order=order)

@@ -95,10 +95,6 @@ class PlannedMoves:
         has_check = {Check.STOP, Check.OPERATION_AND_STOP} & set(checks_for(cause, force=move.force))
         return await self._search(move) if has_check else []
 
-    def movable_hierarchies(self, node: NodeId) -> list[HierarchyId]:
-        """Return the hierarchies that `node` owns, except those in maintenance."""
-        return self._movable(PlannedMove(node=node))
-
     async def _run(self, check: Check, row: Row, move: PlannedMove) -> str:
         """Return the reason why a check other than READINESS fails, or ""."""
         steps: dict[Check, Callable[[], Awaitable[str]]] = {

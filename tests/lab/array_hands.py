@@ -155,7 +155,7 @@ def is_idle(state: ArrayState) -> bool:
     in_sync = sum(member.in_sync for member in state.members)
     # md marks a leg as in sync just before it updates `degraded`.
     counted = state.degraded == state.raid_disks - in_sync
-    return state.sync_action == "idle" and counted and not any(m.is_recovering for m in state.members)
+    return state.sync_action == "idle" and counted and all(m.in_sync or m.faulty for m in state.members)
 
 
 async def main(text: str) -> None:

@@ -294,8 +294,7 @@ async def test_lasting_drift_raises_one_alarm_with_working_rollback_commands(
         to_mine, to_theirs = apart["mine"], apart["its"]
         # Run both rollbacks that the alarm suggests, in turn.
         for member, number in ((b, to_theirs), (a, to_mine)):
-            chosen = member.coordinator.versions.find(int(number))
-            assert chosen is not None
+            chosen = {version.number: version for version in member.coordinator.versions.all()}[int(number)]
             assert (await member.coordinator.apply(chosen.text, dry_run=False)).accepted
             assert a.digest == b.digest == chosen.digest
         await until(lambda: a.agent.comm.peer_info()[PEER].config_digest == a.digest)

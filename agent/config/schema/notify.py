@@ -211,11 +211,6 @@ class WebhookParameters:
         """Return the webhook URL, split into its components."""
         return urlsplit(self.url)
 
-    @property
-    def place(self) -> str:
-        """Return the scheme, host and port of the webhook URL, omitting the rest, which may be secret."""
-        return f"{self.parts.scheme}://{self.parts.netloc}"
-
     def __post_init__(self) -> None:
         if reason := _url_error(self.url):
             raise BadParameter("url", reason)

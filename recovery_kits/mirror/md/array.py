@@ -137,10 +137,6 @@ class Array:
         """Return the I/O counters of the running array. Performs no disk I/O."""
         return await self._sysfs_reader.run(lambda: read_traffic(self._md_directory().parent))
 
-    def size_bytes(self) -> int:
-        """Return the size of the running array, which is the amount of data that a full resync copies."""
-        return self._running().size_bytes
-
     async def sector_bytes(self) -> int:
         """Return the logical sector size of this node's disk."""
         return await self._sysfs_reader.run(lambda: device_sector_bytes(Path(self.disk)))

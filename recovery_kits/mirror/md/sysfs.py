@@ -69,11 +69,6 @@ class MemberState:
     # This number changes whenever the device is added to an array.
     membership: int = field(default=0, compare=False)
 
-    @property
-    def is_recovering(self) -> bool:
-        """Return whether a resync to this leg is running or pending."""
-        return not (self.in_sync or self.faulty)
-
 
 @dataclass(frozen=True, kw_only=True)
 class ArrayState:

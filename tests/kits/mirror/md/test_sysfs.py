@@ -95,10 +95,9 @@ def test_read_state_reports_members_and_resync_progress(tmp_path: Path) -> None:
     disk, copied_to = state.member("vda"), state.member("nbd0")
     assert disk
     assert disk.in_sync
-    assert not disk.is_recovering
     assert copied_to
     assert copied_to.write_mostly
-    assert copied_to.is_recovering
+    assert (copied_to.in_sync, copied_to.faulty) == (False, False)
     assert copied_to.in_flight == InFlight(0, 3)
 
 
