@@ -255,20 +255,17 @@ def test_protect_negates_flags_and_passes_values_as_typed(controller, tmp_path, 
 
 @needs(program("git"))
 @pytest.mark.parametrize(
-    ("option", "kits", "version", "fails"),
+    ("option", "kits", "fails"),
     [
-        ("vip", ["systemd", "ip"], "0.6.0", False),
-        ("vip", ["systemd"], "0.6.0", True),
-        ("check", ["systemd", "ip"], "0.6.0", True),
-        ("check", ["systemd", "ip"], "0.5.0", False),
+        ("vip", ["systemd", "ip"], False),
+        ("vip", ["systemd"], True),
+        ("check", ["systemd", "ip"], True),
     ],
 )
-def test_protect_warns_of_a_resource_that_was_changed_elsewhere(
-    controller, tmp_path, option, kits, version, fails
-):
+def test_protect_warns_of_a_resource_that_was_changed_elsewhere(controller, tmp_path, option, kits, fails):
     (tmp_path / "refused").write_text(f"--{option}=\n")
     (tmp_path / "refusal").write_text("it differs")
-    replies = {"status": status(kits=kits) | {"version": version}, "protect": {"steps": []}, "ready": []}
+    replies = {"status": status(kits=kits), "protect": {"steps": []}, "ready": []}
     given = {"name": "app", "units": ["app"], "has_data": True, "options": {"vip": "x", "check": "y"}}
     result = run_module(controller, tmp_path, "protect", replies, **given)
     assert ("failed" in result, "it differs" in str(result["msg" if fails else "warnings"])) == (fails, True)

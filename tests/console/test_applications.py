@@ -49,7 +49,7 @@ class Units:
             ProgressLine(enabled=True).update(text)
 
     def finish(self, failure="", *, mistake=None, problems=(), has_record=True):
-        """Run the command. A command of 0.5.0 writes no record."""
+        """Run the command. A command that dies at its start writes no record."""
         wait_until(lambda: self.started)
         ((base, options, environment),) = self.started.values()
         if not has_record:
