@@ -109,7 +109,7 @@ def _adopt_agent_environment(handler: str) -> None:
         return
     with suppress(OSError):  # The file may be readable only by root. `kage doctor` reports any error.
         if variables := read_variables()[0]:
-            is_administrator = handler.startswith(("guided.aws.", "lab."))
+            is_administrator = handler.startswith(("procedures.aws:", "lab."))
             os.environ.update(select_variables(variables, os.environ, with_credentials=not is_administrator))
 
 

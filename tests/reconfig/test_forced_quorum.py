@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import re
-from argparse import Namespace
 from unittest.mock import Mock
 
 import pytest
 
+from agent.cli.common.arguments import read_options
+from agent.cli.parser import parse_arguments
 from agent.cli.setup import join
 from agent.cli.setup.bundle import create_bundle
 from agent.core.effects import Severity
@@ -55,8 +56,15 @@ async def add_node(cluster: VirtualCluster, node: str, *options: str) -> None:
     await cluster.until(lambda: cluster["b"].is_up and node in cluster["b"].agent.config.cluster.nodes)
     await asyncio.sleep(10)
     host, archive = cluster[node], create_bundle(cluster["b"].agent.config, cluster["b"].state_dir)
-    arguments = Namespace(config=host.config_file, state_dir=host.state_dir, node=node, yes=True)
-    assert join._install_bundle(join.Inviter(Mock(), Mock(), host.name, archive), arguments).accepted
+    words = [
+        "join",
+        f"--config={host.config_file}",
+        f"--state-dir={host.state_dir}",
+        f"--node={node}",
+        "--yes",
+    ]
+    transfer = read_options(join.TransferOptions, parse_arguments(words), timeout_ms=0)
+    assert join._install_bundle(join.Inviter(Mock(), Mock(), host.name, archive), transfer).accepted
     cluster[node].boot()
     await wait_for_members(cluster)
     await asyncio.sleep(10)

@@ -6,11 +6,14 @@ from agent.system import support
 
 # Each entry is the beginning of a handler's "module:function" string.
 PORTABLE = (
-    *("guided.aws.", "lab.check:", "setup.check:", "setup.import_lifekeeper:"),
+    *("procedures.aws:", "lab.check:", "setup.check:", "setup.import_lifekeeper:"),
     *("tools.completion:", "tools.help:", "tools.iam_policy:", "tools.kit:", "tools.kit_new:"),
     *("tools.offline:make_key", "tools.offline:replay_journal", "tools.offline:show_version"),
 )
-NEED_CIPHERS = ("demo.command:", "guided.init:", "guided.join:", "setup.invite:", "tools.offline:run_agent")
+NEED_CIPHERS = (
+    *("procedures.init:", "procedures.invite:", "procedures.join:"),
+    *("demo.command:", "tools.offline:run_agent"),
+)
 
 
 def unmet_requirement(handler: str) -> str:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import hashlib
 import secrets
 import time
-from argparse import Namespace
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
@@ -21,6 +20,7 @@ from agent.cli.common.config_file import load_file
 from agent.cli.guided import inviter, redo, second_path, units
 from agent.cli.guided.conventions import NewCluster, recorded_recipients, recorded_vip, render_config
 from agent.cli.guided.init_discovery import describe_cluster
+from agent.cli.guided.init_options import InitOptions
 from agent.cli.guided.steps import Outcome, Step, StepError, run_plan
 from agent.cli.setup import unshared_key
 from agent.cli.setup.firewall_advice import find_firewall_advice, warn_about_firewall
@@ -39,7 +39,7 @@ from agent.system.atomic_file import replace_file
 from recovery_kits.registry import kits
 
 
-def init(options: Namespace) -> int:
+def init(options: InitOptions) -> int:
     """Run `kage init`: show the plan, apply it, and print the invitation and the next steps."""
     try:
         cluster = describe_cluster(options)
@@ -64,31 +64,31 @@ def init(options: Namespace) -> int:
     return exits.OK
 
 
-def start_over_hint(options: Namespace) -> str:
+def start_over_hint(config: Path) -> str:
     """Return the instruction for discarding the cluster that this host belongs to."""
     return (
         "nothing was changed. To discard the existing cluster, run `kage cluster destroy`, with --this-node "
-        f"if its agent is not running. It archives {options.config}, the key and the state"
+        f"if its agent is not running. It archives {config}, the key and the state"
     )
 
 
-def _existing_config(options: Namespace) -> Config | None:
+def _existing_config(options: InitOptions) -> Config | None:
     """Return the installed configuration, or None. Raise StepError if it is invalid or was lost."""
     if not options.config.exists():
         if (options.state_dir / HISTORY_FILE).exists():
             raise StepError(
-                f"{options.state_dir} contains the state of another cluster", start_over_hint(options)
+                f"{options.state_dir} contains the state of another cluster", start_over_hint(options.config)
             )
         return None
     try:
         return load_file(options.config, options.socket)
     except ConfigError as error:
         raise StepError(
-            f"{options.config} already exists, and is invalid:\n{error}", start_over_hint(options)
+            f"{options.config} already exists, and is invalid:\n{error}", start_over_hint(options.config)
         ) from error
 
 
-def _discard_step(config: Config, cluster: NewCluster, options: Namespace) -> Step | None:
+def _discard_step(config: Config, cluster: NewCluster, options: InitOptions) -> Step | None:
     """Return the step that discards the installed cluster, or None if the arguments describe that cluster.
 
     Raise StepError if they describe another cluster, and the installed one may be in use.
@@ -99,12 +99,12 @@ def _discard_step(config: Config, cluster: NewCluster, options: Namespace) -> St
         raise StepError(
             f"{options.config} already describes a different cluster: {difference}. "
             f"It is not replaced, because {reason}",
-            start_over_hint(options),
+            start_over_hint(options.config),
         )
     return redo.discard_step(config, difference, options)
 
 
-def _differences(config: Config, cluster: NewCluster, options: Namespace) -> Iterator[str]:
+def _differences(config: Config, cluster: NewCluster, options: InitOptions) -> Iterator[str]:
     """Yield the arguments that contradict the configuration. Names that were not given may differ."""
     if config.cluster.name != cluster.name:
         yield f"its name is {config.cluster.name}"
@@ -143,7 +143,7 @@ def _derive_id(cluster: NewCluster, keyring: keys.Keyring) -> str:
     return hashlib.sha256(keyring.ids[0] + addresses.encode()).hexdigest()[:16]
 
 
-def _new_config(cluster: NewCluster, options: Namespace) -> Config:
+def _new_config(cluster: NewCluster, options: InitOptions) -> Config:
     try:
         return parse(render_config(cluster), options.config, kits())
     except ConfigError as error:
@@ -153,7 +153,7 @@ def _new_config(cluster: NewCluster, options: Namespace) -> Config:
         ) from error
 
 
-def _steps(config: Config, discard: Step | None, options: Namespace, *, new_key: bytes) -> list[Step]:
+def _steps(config: Config, discard: Step | None, options: InitOptions, *, new_key: bytes) -> list[Step]:
     has_config, with_systemd = options.config.exists() and not discard, units.uses_systemd(options)
     missing = inviter.missing_nodes(config, options)
     has_key = not discard and _has_key(config.key_file)
@@ -174,7 +174,7 @@ def _steps(config: Config, discard: Step | None, options: Namespace, *, new_key:
         steps.append(replace(units.agent_step(), done=False) if discard else units.agent_step())
     if missing:
         start_offer = partial(inviter.start_offer, options, config.paths[0].port)
-        is_offered = has_config and inviter.current_offer(options) is not None
+        is_offered = has_config and inviter.current_offer(options.socket) is not None
         steps.append(Step(f"invitation for {', '.join(missing.values())}", start_offer, done=is_offered))
     return steps
 
@@ -199,7 +199,7 @@ def _create_key(path: Path, state_dir: Path, key: bytes) -> None:
     unshared_key.record(path, state_dir)
 
 
-def _list_firewall_needs(config: Config, options: Namespace) -> list[Need]:
+def _list_firewall_needs(config: Config, options: InitOptions) -> list[Need]:
     node = local_node(config, options.node)
     return list(list_needs(config, node, is_new=True)) if node else []
 
@@ -208,9 +208,9 @@ def _as_sentence(remedy: str) -> str:
     return remedy[:1].upper() + remedy[1:]
 
 
-def _print_next_steps(cluster: NewCluster, config: Config, options: Namespace) -> None:
+def _print_next_steps(cluster: NewCluster, config: Config, options: InitOptions) -> None:
     missing = list(inviter.missing_nodes(config, options).values())
-    offer = inviter.current_offer(options) if missing else None
+    offer = inviter.current_offer(options.socket) if missing else None
     steps = [] if units.uses_systemd(options) else [units.manual_start_hint(options)]
     advice = find_firewall_advice(_list_firewall_needs(config, options))
     steps += [f"On this host, {item.text}. {_as_sentence(item.remedy)}".rstrip() for item in advice]

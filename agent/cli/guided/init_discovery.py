@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-from argparse import Namespace
 from collections import Counter
 from collections.abc import Sequence
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
@@ -20,6 +19,7 @@ from agent.cli.guided.conventions import (
     is_usable_host_name,
     notice_topic,
 )
+from agent.cli.guided.init_options import InitOptions
 from agent.cli.guided.steps import StepError
 from agent.config.model import Address
 from agent.doctor.contract import FactUnavailableError
@@ -29,7 +29,7 @@ from agent.system.manual import page
 from agent.system.package_hints import install_hint
 
 
-def describe_cluster(options: Namespace) -> NewCluster:
+def describe_cluster(options: InitOptions) -> NewCluster:
     """Return the cluster that the arguments describe. Raise StepError if they contradict each other."""
     if options.preset == "fast" and options.watchdog:
         raise StepError(
@@ -82,9 +82,9 @@ def _find_topic(cluster: str) -> str:
         ) from error
 
 
-def _own_address(options: Namespace, peer: Address) -> Address:
+def _own_address(options: InitOptions, peer: Address) -> Address:
     """Return `--address`, or else the address from which this host reaches `peer`."""
-    given: Address | None = options.address
+    given = options.address
     if given is not None:
         if not is_local(given):
             raise StepError(

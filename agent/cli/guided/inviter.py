@@ -24,8 +24,8 @@ import re
 import subprocess
 import sys
 import time
-from argparse import Namespace
 from contextlib import suppress
+from dataclasses import dataclass
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -39,6 +39,7 @@ from agent.cli.guided.conventions import default_node_name, is_usable_host_name
 from agent.cli.guided.steps import StepError
 from agent.cli.setup.invite import RETRY_INTERVAL_S, describe_error, request_host_name, send_bundle
 from agent.cli.setup.join_protocol import Invitation
+from agent.cli.setup.node_paths import NodePaths
 from agent.comm.keys import KeyFileError
 from agent.config.errors import ConfigError
 from agent.config.load import parse, read_text
@@ -75,10 +76,17 @@ class Offer(msgspec.Struct, frozen=True):
     uses_systemd: bool
 
 
-def current_offer(options: Namespace) -> Offer | None:
+@dataclass(frozen=True, kw_only=True)
+class InvitingNode(NodePaths):
+    """The local node, as the background process knows it."""
+
+    uses_systemd: bool
+
+
+def current_offer(socket: Path) -> Offer | None:
     """Return the invitation that a background process is offering, or None."""
     try:
-        with (options.socket.parent / OFFER_FILE).open("rb") as file:
+        with (socket.parent / OFFER_FILE).open("rb") as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
@@ -88,9 +96,9 @@ def current_offer(options: Namespace) -> Offer | None:
     return None
 
 
-def start_offer(options: Namespace, port: int) -> None:
+def start_offer(options: units.StartOptions, port: int) -> None:
     """Create an invitation, and start a process for it that outlives this command and its terminal."""
-    runtime_dir: Path = options.socket.parent
+    runtime_dir = options.socket.parent
     offer = Offer(
         invitation=str(Invitation(port)),
         expires_time=time.time() + VALID_S,
@@ -106,9 +114,9 @@ def start_offer(options: Namespace, port: int) -> None:
         subprocess.Popen(argv, stdin=file, stdout=log, stderr=log, cwd="/", start_new_session=True)
 
 
-def withdraw_offer(options: Namespace) -> None:
+def withdraw_offer(paths: NodePaths) -> None:
     """Delete the invitation, and wait until its process has exited. Raise StepError on a timeout."""
-    path: Path = options.socket.parent / OFFER_FILE
+    path = paths.socket.parent / OFFER_FILE
     deadline = time.monotonic() + WITHDRAW_TIMEOUT_S
     with suppress(FileNotFoundError), path.open("rb") as file:
         path.unlink()
@@ -120,14 +128,14 @@ def withdraw_offer(options: Namespace) -> None:
         raise StepError("the earlier invitation is still in use", "end `kage join` on the other hosts")
 
 
-def has_other_members(options: Namespace) -> bool:
+def has_other_members(paths: NodePaths) -> bool:
     """Return whether another host has joined, or has sent a heartbeat to the running agent."""
-    return bool(_joined_addresses(options) or _seen_peers(options))
+    return bool(_joined_addresses(paths) or _seen_peers(paths))
 
 
-def missing_nodes(config: Config, options: Namespace) -> dict[str, str]:
+def missing_nodes(config: Config, paths: NodePaths) -> dict[str, str]:
     """Return the addresses, by name, of the other nodes that have neither joined nor sent a heartbeat."""
-    joined, seen = _joined_addresses(options), _seen_peers(options)
+    joined, seen = _joined_addresses(paths), _seen_peers(paths)
     return {
         node: str(address)
         for node, address in config.paths[0].addresses.items()
@@ -135,17 +143,17 @@ def missing_nodes(config: Config, options: Namespace) -> dict[str, str]:
     }
 
 
-def _joined_addresses(options: Namespace) -> list[str]:
+def _joined_addresses(paths: NodePaths) -> list[str]:
     try:
-        text: str = (options.state_dir / JOINED_FILE).read_text()
+        text = (paths.state_dir / JOINED_FILE).read_text()
     except FileNotFoundError:
         return []
     return text.split()
 
 
-def _seen_peers(options: Namespace) -> set[str]:
+def _seen_peers(paths: NodePaths) -> set[str]:
     try:
-        status = AgentClient(options.socket, AGENT_TIMEOUT_S).status()
+        status = AgentClient(paths.socket, AGENT_TIMEOUT_S).status()
     except ApiError:
         return set()
     return {node.name for node in status.nodes if node.standing != PeerStanding.NEVER_HEARD.value} - {
@@ -153,23 +161,23 @@ def _seen_peers(options: Namespace) -> set[str]:
     }
 
 
-def _rename(config: Config, node: str, name: str, options: Namespace) -> str:
+def _rename(config: Config, node: str, name: str, local: InvitingNode) -> str:
     """Give `node` the name `name` if that is safe, and return the node's name afterwards."""
-    is_in_use = config.resources or config.pools or has_other_members(options)
+    is_in_use = config.resources or config.pools or has_other_members(local)
     if is_in_use or not is_usable_host_name(name) or name in config.cluster.nodes:
         return node
     text = re.sub(rf"(?<![\w./-]){re.escape(node)}(?![\w./-])", name, config.text)
     try:
         parse(text, config.source, kits())
-        if options.uses_systemd:
+        if local.uses_systemd:
             units.systemctl("stop", units.AGENT_UNIT)
         try:
-            with lock_directories((options.state_dir,)):
+            with lock_directories((local.state_dir,)):
                 if read_text(config.source) != config.text:  # The operator has just changed it.
                     return node
                 replace_file(config.source, text.encode())
         finally:
-            if options.uses_systemd:
+            if local.uses_systemd:
                 units.systemctl("start", units.AGENT_UNIT)
     except (ConfigError, DirectoryInUseError) as error:
         _log.warning("%s keeps its name instead of %s: %s", node, name, error)
@@ -178,7 +186,7 @@ def _rename(config: Config, node: str, name: str, options: Namespace) -> str:
     return name
 
 
-def _invite(invitation: Invitation, node: str, address: str, options: Namespace, *, first_name: str) -> str:
+def _invite(invitation: Invitation, node: str, address: str, local: InvitingNode, *, first_name: str) -> str:
     """Try once to give the files to the host at `address`, and return a description of the result.
 
     `first_name` is the name that `node` had before any attempt, because a failed attempt may have renamed it.
@@ -188,24 +196,22 @@ def _invite(invitation: Invitation, node: str, address: str, options: Namespace,
         if host.protocol_version < OLDEST_SUPPORTED_VERSION:
             return _TOO_OLD
         is_provisional = first_name == default_node_name(ip_address(address))
-        config = load_file(options.config, options.socket)
-        name = _rename(config, node, host.text, options) if is_provisional and host.accepted else node
-        response = send_bundle(invitation, address, name, options)
+        config = load_file(local.config, local.socket)
+        name = _rename(config, node, host.text, local) if is_provisional and host.accepted else node
+        response = send_bundle(invitation, address, name, local)
         if not response.accepted and is_provisional:
-            _rename(load_file(options.config, options.socket), name, first_name, options)
+            _rename(load_file(local.config, local.socket), name, first_name, local)
     except OSError as error:
         return describe_error(error, invitation.port)
     except (ApiError, ConfigError, KeyFileError, StepError) as error:
         return str(error)
     if response.accepted:
-        replace_file(
-            options.state_dir / JOINED_FILE, "\n".join([*_joined_addresses(options), address]).encode()
-        )
+        replace_file(local.state_dir / JOINED_FILE, "\n".join([*_joined_addresses(local), address]).encode())
     return response.text
 
 
 def _serve(offer: Offer) -> None:
-    options = Namespace(
+    local = InvitingNode(
         config=Path(offer.config),
         socket=Path(offer.socket),
         state_dir=Path(offer.state_dir),
@@ -216,7 +222,7 @@ def _serve(offer: Offer) -> None:
     deadline = time.monotonic() + offer.expires_time - time.time()
     while time.monotonic() < deadline and _has_offer_file():
         try:
-            missing = missing_nodes(load_file(options.config, options.socket), options)
+            missing = missing_nodes(load_file(local.config, local.socket), local)
         except ConfigError as error:
             _log.error("Withdrew the invitation: %s", error)
             return
@@ -224,7 +230,7 @@ def _serve(offer: Offer) -> None:
             return
         for node, address in missing.items():
             result = _invite(
-                invitation, node, address, options, first_name=first_names.setdefault(address, node)
+                invitation, node, address, local, first_name=first_names.setdefault(address, node)
             )
             if results.get(address) != result:
                 results[address] = result

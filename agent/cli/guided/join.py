@@ -10,15 +10,17 @@ Invariants:
 from __future__ import annotations
 
 import hashlib
-from argparse import Namespace
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
 
 from agent.api.reports import AnswerReport
 from agent.cli import exits
 from agent.cli.common.config_file import load_error_hint, load_file
 from agent.cli.guided import second_path, units
 from agent.cli.guided.init import start_over_hint
+from agent.cli.guided.options import PlanOptions
 from agent.cli.guided.steps import Outcome, Step, StepError, run_plan
 from agent.cli.setup import join as transfer
 from agent.cli.setup.firewall_advice import warn_about_firewall
@@ -38,7 +40,12 @@ from agent.system.atomic_file import replace_file
 RECEIPT_FILE = "joined-with"
 
 
-def join(options: Namespace) -> int:
+@dataclass(frozen=True, kw_only=True)
+class JoinOptions(PlanOptions, transfer.TransferOptions, units.StartOptions):
+    """The options of `kage join`."""
+
+
+def join(options: JoinOptions) -> int:
     """Run `kage join`, or continue it if this host has already used the same invitation."""
     receipt = options.state_dir / RECEIPT_FILE
     try:
@@ -46,7 +53,7 @@ def join(options: Namespace) -> int:
         if invitation and options.config.exists() and receipt.read_bytes() == _receipt(invitation):
             config = load_file(options.config, options.socket)
             return _run(config, Step(_files_summary(config), lambda: None, done=True), options)
-        return transfer.join(options, invitation, _install)
+        return transfer.join(options, invitation, partial(_install, options))
     except InvalidInvitationError as error:
         print_error(str(error), transfer.INVITATION_HINT)
     except ConfigError as error:
@@ -56,11 +63,11 @@ def join(options: Namespace) -> int:
     return exits.USAGE
 
 
-def _install(inviter: transfer.Inviter, options: Namespace, unlock: Callable[[], None]) -> int:
+def _install(options: JoinOptions, inviter: transfer.Inviter, unlock: Callable[[], None]) -> int:
     if not (inviter.is_from_init or options.start):
         if not options.dry_run:
             return transfer.install_files(inviter, options)
-        options.start = False
+        options = replace(options, start=False)
     response = AnswerReport(accepted=False, text="the joining host has not applied its plan")
 
     def install_files() -> None:
@@ -95,7 +102,7 @@ def _install(inviter: transfer.Inviter, options: Namespace, unlock: Callable[[],
             inviter.respond(response)
 
 
-def _require_same_cluster(config: Config, key_ids: tuple[bytes, ...], options: Namespace) -> None:
+def _require_same_cluster(config: Config, key_ids: tuple[bytes, ...], options: JoinOptions) -> None:
     """Raise StepError if this host has files that do not belong to the cluster with the received key."""
     with suppress(keys.KeyFileError):
         if not set(key_ids).isdisjoint(keys.load(config.key_file).ids):
@@ -104,11 +111,11 @@ def _require_same_cluster(config: Config, key_ids: tuple[bytes, ...], options: N
         if path.exists():
             raise StepError(
                 f"cannot join {config.cluster.name}: {path} belongs to a different cluster",
-                start_over_hint(options),
+                start_over_hint(options.config),
             )
 
 
-def _run(config: Config, files: Step, options: Namespace) -> int:
+def _run(config: Config, files: Step, options: JoinOptions) -> int:
     """Run the plan that consists of the step `files` and the start of the agent."""
     steps, name = [files], config.cluster.name
     if with_systemd := units.uses_systemd(options):

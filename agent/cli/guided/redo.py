@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import shutil
 import tempfile
-from argparse import Namespace
 from functools import partial
 from pathlib import Path
 
@@ -19,6 +18,7 @@ from agent.cli.common.config_file import load_file
 from agent.cli.guided import inviter, units
 from agent.cli.guided.steps import Step, StepError
 from agent.cli.setup import unshared_key
+from agent.cli.setup.node_paths import NodePaths
 from agent.config.errors import ConfigError
 from agent.config.model import Config
 from agent.core.effects import Kind
@@ -27,19 +27,19 @@ from agent.system.instance_lock import DirectoryInUseError, lock_directories
 _ARCHIVE_PREFIX = "discarded-"  # Of a directory in the state directory.
 
 
-def blocker(config: Config, options: Namespace) -> str:
+def blocker(config: Config, paths: NodePaths) -> str:
     """Return the reason why the cluster must not be discarded, or "" if it is certainly unused."""
-    events = b"".join(path.read_bytes() for path in options.state_dir.glob("events.jsonl*"))
+    events = b"".join(path.read_bytes() for path in paths.state_dir.glob("events.jsonl*"))
     if config.resources or config.pools or f'"{Kind.OWNERSHIP_TAKEN.value}"'.encode() in events:
         return "it protects a service, or has done so"
-    if inviter.has_other_members(options) or f'"{Kind.PEER_ALIVE.value}"'.encode() in events:
+    if inviter.has_other_members(paths) or f'"{Kind.PEER_ALIVE.value}"'.encode() in events:
         return "another node has joined it"
-    if not unshared_key.is_unshared(config.key_file, options.state_dir):
+    if not unshared_key.is_unshared(config.key_file, paths.state_dir):
         return "another host may have its key"
     return ""
 
 
-def discard_step(config: Config, difference: str, options: Namespace) -> Step:
+def discard_step(config: Config, difference: str, options: units.StartOptions) -> Step:
     """Return the step that discards the cluster, which contradicts the arguments in `difference`."""
     return Step(
         f"earlier set-up of the cluster {config.cluster.name}, discarded",
@@ -53,7 +53,7 @@ def discard_step(config: Config, difference: str, options: Namespace) -> Step:
     )
 
 
-def _discard(options: Namespace) -> None:
+def _discard(options: units.StartOptions) -> None:
     inviter.withdraw_offer(options)
     _require_unused(options)  # A host may have joined while the plan awaited confirmation.
     if units.uses_systemd(options) and units.is_agent_active():
@@ -73,13 +73,13 @@ def _discard(options: Namespace) -> None:
         raise StepError("its agent is running", "stop the agent, and run the same command again") from error
 
 
-def _require_unused(options: Namespace) -> Config:
+def _require_unused(paths: NodePaths) -> Config:
     """Return the installed configuration. Raise StepError if its cluster must not be discarded."""
     try:
-        config = load_file(options.config, options.socket)
+        config = load_file(paths.config, paths.socket)
     except ConfigError as error:
         raise StepError(str(error)) from error
-    if reason := blocker(config, options):
+    if reason := blocker(config, paths):
         raise StepError(
             f"the cluster was kept, because {reason}", "repeat the first `kage init` command to continue it"
         )

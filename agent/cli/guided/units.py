@@ -8,7 +8,7 @@ Invariants:
 from __future__ import annotations
 
 import shlex
-from argparse import Namespace
+from dataclasses import dataclass
 from functools import partial
 from importlib import metadata
 from pathlib import Path
@@ -17,6 +17,7 @@ import agent
 from agent.cli.guided import host
 from agent.cli.guided.conventions import WATCHDOG_DEVICE
 from agent.cli.guided.steps import Step, StepError
+from agent.cli.setup.node_paths import NodePaths
 from agent.config.model import Config
 from agent.system import file_labels
 from agent.system.atomic_file import replace_file
@@ -36,19 +37,27 @@ _UNIT_SUFFIXES = {".service", ".slice", ".target", ".timer"}
 _HELPER = "metadata-users"
 
 
-def uses_systemd(options: Namespace) -> bool:
+@dataclass(frozen=True, kw_only=True)
+class StartOptions(NodePaths):
+    """The options of a command that can start the agent."""
+
+    start: bool | None  # None leaves the decision to the command.
+
+
+def uses_systemd(options: StartOptions) -> bool:
     """Return whether the agent with the paths in `options` is to run as a systemd unit."""
-    return options.start is not False and _fits_units(options)
+    return options.start is not False and fits_units(options.config, options.socket, options.state_dir)
 
 
-def _fits_units(options: Namespace) -> bool:
-    paths = (options.config, options.socket, options.state_dir)
+def fits_units(config: Path, socket: Path, state_dir: Path) -> bool:
+    """Return whether the systemd units can run an agent with these paths on this host."""
+    paths = (config, socket, state_dir)
     return paths == (Path(CONFIG), Path(SOCKET), Path(STATE_DIR)) and SYSTEMD_MARKER.is_dir()
 
 
-def manual_start_hint(options: Namespace) -> str:
+def manual_start_hint(options: StartOptions) -> str:
     """Return the instruction for starting an agent that `uses_systemd` rules out."""
-    if _fits_units(options):
+    if fits_units(options.config, options.socket, options.state_dir):
         return "To start the agent, repeat this command without --no-start."
     argv = ["kage", "agent"]
     for option, value, default in (

@@ -15,10 +15,11 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from argparse import Namespace
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
 
 import msgspec
 
@@ -66,6 +67,19 @@ MAX_LISTED = 5  # Skipped snapshots per line of text output; --json lists all of
 HOLDS_REPLICA = frozenset({Holds.WHOLE.value, Holds.PARTIAL.value})
 
 
+@dataclass(frozen=True, kw_only=True)
+class SnapshotOptions:
+    """The options of `kage mirror snapshot`, which needs either `tag` or `hierarchy`."""
+
+    config: Path
+    socket: Path
+    json: bool
+    tag: str | None  # The tag of one mirror.
+    hierarchy: str | None
+    keep: int | None  # The number of backups to keep. None keeps all of them.
+    copy_to: str | None  # A second region.
+
+
 class SnapshotReport(msgspec.Struct, frozen=True, kw_only=True):
     """The `--json` output of `kage mirror snapshot` for a single mirror."""
 
@@ -95,7 +109,7 @@ class SnapshotSetReport(msgspec.Struct, frozen=True, kw_only=True):
     copy: str | None = None  # With `--copy-to`, the ID of the backup in that region.
 
 
-def make_snapshot(options: Namespace) -> int:
+def make_snapshot(options: SnapshotOptions) -> int:
     """Run `kage mirror snapshot`: create a backup, then delete the old backups beyond `--keep`."""
     if (options.tag is None) == (options.hierarchy is None):
         print_error("specify either one mirror or --hierarchy NAME", "`kage mirror status` lists the mirrors")
@@ -103,16 +117,14 @@ def make_snapshot(options: Namespace) -> int:
     if options.copy_to and options.tag:
         print_error("--copy-to copies the backup of a whole hierarchy", "use --hierarchy NAME")
         return exits.USAGE
-    client = AgentClient(options.socket)
+    client, name = AgentClient(options.socket), options.hierarchy or ""
     try:
         config = resolve_volumes(load_file(options.config, options.socket), client)
-        mirrors = (
-            mirrors_of(client, options.hierarchy) if options.tag is None else [client.mirror(options.tag)]
-        )
+        mirrors = mirrors_of(client, name) if options.tag is None else [client.mirror(options.tag)]
         asyncio.run(check_copy_region(config, options.copy_to))
         report = asyncio.run(back_up(client, config, mirrors, options.keep, allow_lag=not options.copy_to))
         if options.copy_to:
-            backup, name = report.set or report.snapshots[0].snapshot, options.hierarchy
+            backup = report.set or report.snapshots[0].snapshot
             copy = copy_and_wait(config, name, backup, options.copy_to, shows_progress=not options.json)
             report = msgspec.structs.replace(report, copy=copy)
     except ConfigError as error:

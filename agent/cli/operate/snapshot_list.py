@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from argparse import Namespace
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
 
 from agent.api.client import AgentClient
 from agent.aws import AwsError
@@ -34,7 +35,18 @@ _OTHERS = (
 )
 
 
-def list_backups(options: Namespace) -> int:
+@dataclass(frozen=True, kw_only=True)
+class ListOptions:
+    """The options of `kage mirror backups`."""
+
+    config: Path
+    socket: Path
+    json: bool
+    hierarchy: str | None  # None selects all hierarchies.
+    from_cluster: str | None  # The name of another cluster whose backups are listed instead.
+
+
+def list_backups(options: ListOptions) -> int:
     """Run `kage mirror backups`. If one region does not respond, still list the other."""
     try:
         config = resolve_volumes(load_file(options.config, options.socket), AgentClient(options.socket))

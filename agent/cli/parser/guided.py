@@ -20,7 +20,7 @@ def add_plan_options(parser: ArgumentParser) -> None:
 def _init(commands: CommandGroup) -> None:
     parser = commands.add(
         "init",
-        "guided.init:init",
+        "procedures.init:run_init",
         "create a cluster on this host, start its agent, and invite the other nodes",
     )
     parser.add_argument("name", type=values.folded, metavar="CLUSTER", help="the name of the new cluster")
@@ -84,7 +84,7 @@ def _init(commands: CommandGroup) -> None:
 
 def _aws(commands: CommandGroup) -> None:
     group = commands.add(
-        "aws", "guided.aws.setup:set_up", "prepare an AWS account for a cluster, or undo that"
+        "aws", "procedures.aws:run_setup", "prepare an AWS account for a cluster, or undo that"
     )
     actions = commands.add_actions(group)
     _aws_setup(actions)
@@ -94,7 +94,7 @@ def _aws(commands: CommandGroup) -> None:
 def _aws_setup(actions: CommandGroup) -> None:
     parser = actions.add(
         "setup",
-        "guided.aws.setup:set_up",
+        "procedures.aws:run_setup",
         "add a cluster's arbiter, IAM policy and network settings to an AWS account; run this with an "
         "administrator's credentials",
     )
@@ -176,7 +176,7 @@ def _aws_setup(actions: CommandGroup) -> None:
 def _aws_teardown(actions: CommandGroup) -> None:
     parser = actions.add(
         "teardown",
-        "guided.aws.teardown:tear_down",
+        "procedures.aws:run_teardown",
         "undo `kage aws setup` after the cluster is destroyed or its instances are terminated",
     )
     parser.add_argument("name", type=values.cluster_name, metavar="CLUSTER", help="the cluster's name")
@@ -244,7 +244,9 @@ def _add_account_options(parser: ArgumentParser) -> None:
 
 def _join(commands: CommandGroup) -> None:
     parser = commands.add(
-        "join", "guided.join:join", "join a cluster with an invitation from `kage init` or `kage node invite`"
+        "join",
+        "procedures.join:run_join",
+        "join a cluster with an invitation from `kage init` or `kage node invite`",
     )
     parser.add_argument(
         "--yes",

@@ -10,7 +10,7 @@ def add_restore(actions: CommandGroup) -> None:
     """Add the action `restore` to the subcommand `kage mirror`."""
     action = actions.add(
         "restore",
-        "guided.restore.command:restore",
+        "procedures.restore:run_restore",
         "replace a hierarchy's data with a backup, or mount or test a backup",
     )
     action.add_argument("hierarchy", metavar="HIERARCHY", help="the name of the hierarchy")

@@ -292,7 +292,7 @@ def _add_pools(parser: ArgumentParser) -> None:
 def _node_invite(actions: CommandGroup) -> None:
     parser = actions.add(
         "invite",
-        "setup.invite:invite",
+        "procedures.invite:run_invite",
         "send the configuration and the cluster key to a node's new host, which must run `kage join`",
     )
     parser.add_argument(

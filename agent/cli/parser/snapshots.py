@@ -12,7 +12,7 @@ def add_snapshot(actions: CommandGroup) -> None:
     """Add the actions `snapshot` and `backups` to the subcommand `kage mirror`."""
     action = actions.add(
         "snapshot",
-        "operate.mirror_snapshot:make_snapshot",
+        "procedures.backups:run_snapshot",
         "back up one mirror, or all mirrors of a hierarchy, as EBS snapshots",
     )
     action.add_argument("tag", metavar="TAG", nargs="?", help="the tag of the mirror resource")
@@ -34,7 +34,7 @@ def add_snapshot(actions: CommandGroup) -> None:
         help="with --hierarchy, also copy the backup to this region, and wait until the copy is complete",
     )
     action = actions.add(
-        "backups", "operate.snapshot_list:list_backups", "list the backups, with their age and last test"
+        "backups", "procedures.backups:run_backups", "list the backups, with their age and last test"
     )
     action.add_argument("hierarchy", metavar="HIERARCHY", nargs="?", help="the hierarchy (default: all)")
     action.add_argument(

@@ -11,9 +11,9 @@ from __future__ import annotations
 import socket
 import ssl
 import time
-from argparse import Namespace
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import TypeVar
 
 import msgspec
@@ -33,6 +33,7 @@ from agent.cli.setup.join_protocol import (
     receive,
     send,
 )
+from agent.cli.setup.node_paths import NodePaths
 from agent.cli.ui.terminal import ProgressLine, print_error, print_json_line, print_line
 from agent.comm import keys
 from agent.comm.keys import KeyFileError
@@ -41,6 +42,7 @@ from agent.config.local_node import local_node
 from agent.config.model import Config
 from agent.config.resolve.quorum import even_votes_notes
 from agent.config.resolve.workers import config_for_node
+from agent.core.ids import NodeId
 from agent.decoding import decode_json
 from agent.reconfig.history import HISTORY_FILE
 
@@ -54,11 +56,20 @@ MAX_RESPONSE_BYTES = 1 << 16
 _Response = TypeVar("_Response", bound=AnswerReport)
 
 
+@dataclass(frozen=True, kw_only=True)
+class InviteOptions(NodePaths):
+    """The options of `kage node invite`."""
+
+    node: NodeId  # The invited node.
+    timeout_ms: int
+    json: bool
+
+
 class ConfigNotActiveError(OSError):
     """The configuration file cannot be sent yet, because it is not known to be the active one."""
 
 
-def invite(options: Namespace) -> int:
+def invite(options: InviteOptions) -> int:
     """Run `kage node invite`: print a one-time invitation, and wait for the new host to join with it."""
     try:
         config = load_file(options.config, options.socket)
@@ -96,9 +107,9 @@ def _lifetime_s(timeout_ms: int) -> float:
     return min(timeout_ms / 1_000, MAX_LIFETIME_MIN * 60)
 
 
-def _wait_for_join(options: Namespace, config: Config) -> int:
+def _wait_for_join(options: InviteOptions, config: Config) -> int:
     """Print a new invitation, and retry the invited node's addresses until it responds or time runs out."""
-    node, deadline = options.node, time.monotonic() + _lifetime_s(options.timeout)
+    node, deadline = options.node, time.monotonic() + _lifetime_s(options.timeout_ms)
     addresses = {
         str(path.addresses[node]): ""
         for path in config_for_node(node, config).paths
@@ -144,15 +155,15 @@ def _print_quorum_notes(config: Config, node: str) -> None:
         )
 
 
-def send_bundle(invitation: Invitation, address: str, node: str, options: Namespace) -> AnswerReport:
+def send_bundle(invitation: Invitation, address: str, node: str, paths: NodePaths) -> AnswerReport:
     """Send the configuration and key to `kage join` at `address`, and return its response.
 
     Raise OSError if the transfer is not possible yet, for example because `kage join` is not listening.
     """
-    config = _load_active_config(options)
+    config = _load_active_config(paths)
     with _connect(invitation, address) as connection:
         if not is_preview(connection):
-            return _call(connection, node, create_bundle(config, options.state_dir), AnswerReport)
+            return _call(connection, node, create_bundle(config, paths.state_dir), AnswerReport)
         preview = Preview(config.text, keys.load(config.key_file).ids)
         _call(connection, node, msgspec.json.encode(preview), AnswerReport)
     raise JoinProtocolError("the invited host has only made a dry run")
@@ -183,17 +194,17 @@ def _call(connection: ssl.SSLSocket, node: str, bundle: bytes, response_type: ty
         raise JoinProtocolError(f"cannot decode the response of the new host: {error}") from error
 
 
-def _load_active_config(options: Namespace) -> Config:
+def _load_active_config(paths: NodePaths) -> Config:
     """Load the configuration file, and verify that it is the local agent's active configuration.
 
     A membership change becomes active only when the agent has restarted. Raise ConfigNotActiveError if the
     file is not active yet, or if the agent does not respond although it has run on this node before.
     """
-    config = load_file(options.config, options.socket)
+    config = load_file(paths.config, paths.socket)
     try:
-        active_text = AgentClient(options.socket).config().text
+        active_text = AgentClient(paths.socket).config().text
     except Unreachable:
-        if (options.state_dir / HISTORY_FILE).exists():
+        if (paths.state_dir / HISTORY_FILE).exists():
             raise ConfigNotActiveError(
                 "the agent on this node is not responding. Start it if it does not restart by itself."
             ) from None
@@ -229,7 +240,7 @@ def describe_error(error: OSError, port: int) -> str:
             return error.strerror or str(error)
 
 
-def _print_result(options: Namespace, response: AnswerReport) -> int:
+def _print_result(options: InviteOptions, response: AnswerReport) -> int:
     if options.json:
         print_json_line(response)
     elif response.accepted:

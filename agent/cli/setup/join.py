@@ -12,9 +12,9 @@ import ssl
 import sys
 import tempfile
 import time
-from argparse import Namespace
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
@@ -35,6 +35,7 @@ from agent.cli.setup.join_protocol import (
     receive,
     send,
 )
+from agent.cli.setup.node_paths import NodePaths
 from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line, read_line
 from agent.comm.keys import KeyFileError
 from agent.config.errors import ConfigError
@@ -67,6 +68,17 @@ _STALE_INVITATION_HINT = (
 )
 
 
+@dataclass(frozen=True, kw_only=True)
+class TransferOptions(NodePaths):
+    """The options with which a host receives a cluster's files."""
+
+    node: str | None  # The name of this node. None selects it by the host name or an address.
+    timeout_ms: int  # The maximum wait for the inviting node.
+    dry_run: bool
+    yes: bool
+    json: bool
+
+
 class Inviter(NamedTuple):
     """An authenticated connection from the inviting node, with the invited node's name and the archive."""
 
@@ -85,28 +97,28 @@ class UnusableBundleError(Exception):
     """The received files are invalid for this version, or are meant for another host."""
 
 
-# Installs what the inviting node has sent, and returns the exit code. It calls its third argument to release
+# Installs what the inviting node has sent, and returns the exit code. It calls its second argument to release
 # the lock that keeps an agent from starting.
-Installer = Callable[[Inviter, Namespace, Callable[[], None]], int]
+Installer = Callable[[Inviter, Callable[[], None]], int]
 
 
-def join(options: Namespace, invitation: Invitation | None = None, install: Installer | None = None) -> int:
+def join(options: TransferOptions, invitation: Invitation | None, install: Installer) -> int:
     """Wait for the inviting node to connect, install its files, and return the exit code.
 
-    By default, prompt for the invitation, and leave it to the operator to start the agent.
+    Prompt for the invitation if it is None.
     """
     try:
         # The lock prevents an agent from starting when only some of its files are installed.
         with ExitStack() as lock:
             places = (options.state_dir, options.socket.parent)
             lock.enter_context(
-                lock_directories(path for path in places if path.exists() or not _is_dry_run(options))
+                lock_directories(path for path in places if path.exists() or not options.dry_run)
             )
             inviter = _wait_for_inviter(options, invitation or prompt_for_invitation())
             if isinstance(inviter, int):
                 return inviter
             with inviter.connection:
-                return install(inviter, options, lock.close) if install else install_files(inviter, options)
+                return install(inviter, lock.close)
     except DirectoryInUseError:
         print_error(
             "cannot join a cluster: this host already runs an agent with a configuration and a cluster key",
@@ -141,9 +153,9 @@ def prompt_for_invitation() -> Invitation:
     return Invitation.parse(text)
 
 
-def _wait_for_inviter(options: Namespace, invitation: Invitation) -> Inviter | int:
+def _wait_for_inviter(options: TransferOptions, invitation: Invitation) -> Inviter | int:
     """Listen until a node with the same invitation sends its files. On failure, return the exit code."""
-    port, deadline = invitation.port, time.monotonic() + options.timeout / 1_000
+    port, deadline = invitation.port, time.monotonic() + options.timeout_ms / 1_000
     dual_stack = socket.has_dualstack_ipv6()
     family = socket.AF_INET6 if dual_stack else socket.AF_INET
     try:
@@ -158,14 +170,14 @@ def _wait_for_inviter(options: Namespace, invitation: Invitation) -> Inviter | i
     warn_about_firewall(list_join_needs(port))
     _print_progress(
         options,
-        f"Waiting up to {format_duration(options.timeout)} for the inviting node to connect.",
+        f"Waiting up to {format_duration(options.timeout_ms)} for the inviting node to connect.",
     )
     with listener, ProgressLine(enabled=not options.json) as progress:
         listener.settimeout(ACCEPT_TIMEOUT_S)
         while inviter is None and time.monotonic() < deadline:
             progress.update("waiting for the inviting node to connect")
             try:
-                inviter = _accept_inviter(listener, invitation, is_dry_run=_is_dry_run(options))
+                inviter = _accept_inviter(listener, invitation, is_dry_run=options.dry_run)
             except _InvitationMismatchError as mismatch:
                 if not saw_mismatch:  # Warn only once, because the inviting node retries every second.
                     print_error(f"{mismatch} connected with a different invitation", _STALE_INVITATION_HINT)
@@ -192,20 +204,16 @@ def _wait_for_inviter(options: Namespace, invitation: Invitation) -> Inviter | i
     return exits.TIMED_OUT
 
 
-def _send_host_name(inviter: Inviter, options: Namespace) -> None:
+def _send_host_name(inviter: Inviter, options: TransferOptions) -> None:
     """Respond with the name under which this host wants to join. A dry run must not rename the node."""
     name = options.node or socket.gethostname().partition(".")[0]
     with inviter.connection, suppress(OSError):  # After a failure, the inviting node asks again.
         inviter.respond(
-            HostIntroduction(accepted=not _is_dry_run(options), text=name, protocol_version=CURRENT_VERSION)
+            HostIntroduction(accepted=not options.dry_run, text=name, protocol_version=CURRENT_VERSION)
         )
 
 
-def _is_dry_run(options: Namespace) -> bool:
-    return getattr(options, "dry_run", False)
-
-
-def _print_progress(options: Namespace, text: str) -> None:
+def _print_progress(options: TransferOptions, text: str) -> None:
     """Print a step to stderr. Unlike a `ProgressLine`, the step is also shown without a terminal."""
     if not options.json:
         sys.stderr.write(f"{sanitize(text)}\n")
@@ -244,7 +252,7 @@ def _accept_inviter(
     return Inviter(connection, invitation, NodeId(node.decode(errors="replace")), archive)
 
 
-def install_files(inviter: Inviter, options: Namespace) -> int:
+def install_files(inviter: Inviter, options: TransferOptions) -> int:
     """Install the received files, report the result on both hosts, and return the exit code."""
     result = _install_bundle(inviter, options)
     inviter.respond(result)
@@ -257,7 +265,7 @@ def install_files(inviter: Inviter, options: Namespace) -> int:
     return exits.OK if result.accepted else exits.REFUSED
 
 
-def open_bundle(inviter: Inviter, options: Namespace) -> Bundle:
+def open_bundle(inviter: Inviter, options: TransferOptions) -> Bundle:
     """Parse the received archive. Raise UnusableBundleError if this host must not install it."""
     with tempfile.TemporaryDirectory(prefix="kage-join-") as folder:
         file = Path(folder) / "bundle"
@@ -271,7 +279,7 @@ def open_bundle(inviter: Inviter, options: Namespace) -> Bundle:
     return bundle
 
 
-def open_preview(inviter: Inviter, options: Namespace) -> tuple[Config, tuple[bytes, ...]]:
+def open_preview(inviter: Inviter, options: TransferOptions) -> tuple[Config, tuple[bytes, ...]]:
     """Return the configuration and the key IDs that a dry run has received, or raise UnusableBundleError."""
     try:
         preview = decode_json(inviter.archive, type=Preview)
@@ -282,7 +290,7 @@ def open_preview(inviter: Inviter, options: Namespace) -> tuple[Config, tuple[by
     return config, preview.key_ids
 
 
-def _require_invited(config: Config, node: NodeId, options: Namespace) -> None:
+def _require_invited(config: Config, node: NodeId, options: TransferOptions) -> None:
     if local_node(config, options.node) != node:
         name = options.node or socket.gethostname()
         raise UnusableBundleError(
@@ -291,7 +299,7 @@ def _require_invited(config: Config, node: NodeId, options: Namespace) -> None:
         )
 
 
-def _install_bundle(inviter: Inviter, options: Namespace) -> AnswerReport:
+def _install_bundle(inviter: Inviter, options: TransferOptions) -> AnswerReport:
     node = inviter.invited_node
     try:
         bundle = open_bundle(inviter, options)

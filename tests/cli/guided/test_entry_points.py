@@ -10,7 +10,8 @@ from unittest.mock import Mock
 import pytest
 from botocore import xform_name
 
-from agent.cli.guided.entry_points.lookup import find_entry_points
+from agent.cli.common.arguments import read_options
+from agent.cli.guided.entry_points.lookup import EntryPointOptions, find_entry_points
 from agent.cli.guided.entry_points.model import EntryPoint, Nodes
 from agent.cli.guided.protect.migration import journal_path
 from agent.cli.guided.protect.outside_clients import OutsideClients
@@ -40,7 +41,8 @@ def find(account: NewAccount, option: str) -> EntryPoint:
     found = parse_interfaces(call("ec2", "DescribeNetworkInterfaces"))
     interfaces = {node.interfaces[0].address: found[node.interfaces[0].id] for node in account.world.nodes}
     nodes = Nodes(interfaces=interfaces, serving=["10.0.3.4"], direct_apis=["ec2", "dynamodb"])
-    return find_entry_points(call, nodes, parse_arguments(["protect", "app", option]))[0]
+    options = read_options(EntryPointOptions, parse_arguments(["protect", "app", option]))
+    return find_entry_points(call, nodes, options)[0]
 
 
 def test_setup_notes_outside_routes_and_keeps_granted_permissions(

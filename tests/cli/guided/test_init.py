@@ -7,7 +7,6 @@ import stat
 import sys
 import time
 import tomllib
-from argparse import Namespace
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -26,6 +25,7 @@ from agent.cli.guided.conventions import NewCluster, default_node_name, is_on_aw
 from agent.cli.main import main
 from agent.cli.setup.bundle import create_bundle
 from agent.cli.setup.join_protocol import HostIntroduction, Invitation
+from agent.cli.setup.node_paths import NodePaths
 from agent.config.edit import with_node
 from agent.config.load import load, parse
 from agent.config.model import Address
@@ -168,7 +168,7 @@ def test_init_and_join_refuse_a_second_path_that_is_routed_wrongly(
     monkeypatch.setattr(join, "_require_same_cluster", Mock())
     monkeypatch.setattr(join.transfer, "open_preview", lambda *_: (config, ()))
     with pytest.raises(steps.StepError, match=problem):
-        join._install(Mock(is_from_init=True), Namespace(), Mock())
+        join._install(Mock(spec=join.JoinOptions), Mock(is_from_init=True), Mock())
 
 
 def test_init_with_notify_sends_incidents_and_metrics(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
@@ -376,6 +376,12 @@ def test_generated_config_is_valid_with_odd_votes_and_keeps_the_vip(addresses: l
     assert recorded_vip(text) == vip
 
 
+def make_inviting_node(host: Host) -> inviter.InvitingNode:
+    return inviter.InvitingNode(
+        config=host.file, socket=host.run / "agent.sock", state_dir=host.state, uses_systemd=False
+    )
+
+
 @pytest.mark.parametrize(
     ("obstacle", "name", "expected"),
     [
@@ -396,9 +402,9 @@ def test_node_gets_its_host_name_only_while_the_cluster_is_unused(
         host.file.write_text(host.file.read_text() + HIERARCHY)
     if obstacle == "joined":
         (host.state / inviter.JOINED_FILE).write_text("127.0.0.3")
-    options = Namespace(socket=host.run / "agent.sock", state_dir=host.state, uses_systemd=False)
+    local = make_inviting_node(host)
     with lock_directories([host.state] if obstacle == "agent" else []):
-        assert inviter._rename(load(host.file, kits()), PROVISIONAL, name, options) == expected
+        assert inviter._rename(load(host.file, kits()), PROVISIONAL, name, local) == expected
     assert load(host.file, kits()).cluster.nodes == ("db-01", expected)
 
 
@@ -413,7 +419,7 @@ def test_node_gets_its_host_name_only_while_the_cluster_is_unused(
 def test_node_keeps_its_host_name_only_if_it_joins_and_was_given_no_name(
     host: Host, monkeypatch: pytest.MonkeyPatch, peer: str, sent: str, final: str, *, is_accepted: bool
 ) -> None:
-    def send_bundle(_invitation: Invitation, _address: str, node: str, _options: Namespace) -> AnswerReport:
+    def send_bundle(_invitation: Invitation, _address: str, node: str, _paths: NodePaths) -> AnswerReport:
         assert (node, load(host.file, kits()).cluster.nodes[1]) == (sent, sent)
         return AnswerReport(accepted=is_accepted, text="response")
 
@@ -422,9 +428,8 @@ def test_node_keeps_its_host_name_only_if_it_joins_and_was_given_no_name(
     introduction = HostIntroduction(accepted=True, text="db-02", protocol_version=OLDEST_SUPPORTED_VERSION)
     monkeypatch.setattr(inviter, "request_host_name", lambda *_: introduction)
     monkeypatch.setattr(inviter, "send_bundle", send_bundle)
-    paths = {"config": host.file, "socket": host.run / "agent.sock", "state_dir": host.state}
-    options = Namespace(**paths, uses_systemd=False)
-    assert inviter._invite(Invitation(7400), peer, PEER, options, first_name=peer) == "response"
+    local = make_inviting_node(host)
+    assert inviter._invite(Invitation(7400), peer, PEER, local, first_name=peer) == "response"
     assert host.file.read_text() == text.replace(peer, final)
 
 
@@ -439,14 +444,13 @@ def test_host_of_an_unsupported_release_is_refused_before_any_change(
     send_bundle = Mock(return_value=AnswerReport(accepted=True, text="joined"))
     monkeypatch.setattr(inviter, "request_host_name", lambda *_: decode_json(reply, type=HostIntroduction))
     monkeypatch.setattr(inviter, "send_bundle", send_bundle)
-    paths = {"config": host.file, "socket": host.run / "agent.sock", "state_dir": host.state}
-    options = Namespace(**paths, uses_systemd=False)
-    result = inviter._invite(Invitation(7400), PROVISIONAL, PEER, options, first_name=PROVISIONAL)
+    local = make_inviting_node(host)
+    result = inviter._invite(Invitation(7400), PROVISIONAL, PEER, local, first_name=PROVISIONAL)
     assert "older than 0.7.0" in result
     assert "run `kage join` again" in result
     send_bundle.assert_not_called()
     assert host.file.read_text() == text
-    assert inviter.missing_nodes(load(host.file, kits()), options) == {PROVISIONAL: PEER}
+    assert inviter.missing_nodes(load(host.file, kits()), local) == {PROVISIONAL: PEER}
 
 
 def test_expired_invitation_is_not_offered(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:

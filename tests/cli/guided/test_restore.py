@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-from argparse import Namespace
 from collections.abc import Callable
 from contextlib import nullcontext
 from itertools import count
@@ -15,19 +14,28 @@ from typing import Any
 import pytest
 
 from agent.api.reports import AnswerReport
+from agent.cli.common.arguments import read_options
 from agent.cli.guided import host
 from agent.cli.guided.outage import Outage
 from agent.cli.guided.protect import writers
 from agent.cli.guided.restore import copies, exchange, procedure
 from agent.cli.guided.restore.layout import Layout
+from agent.cli.guided.restore.options import RestoreOptions
 from agent.cli.guided.restore.procedure import Restore, RestoreReport
 from agent.cli.guided.steps import StepError
+from agent.cli.parser import parse_arguments
 from agent.executor.restore_gate import MARKER, WORK_DIRECTORY
 from agent.system.backup_view import Backup
 
 ACCEPTED = AnswerReport(accepted=True, text="")
 CHANGES = ("rename", "replace", "unlink", "rmdir", "mkdir", "chmod")
-DEFAULT_CHOICES = {"added": None, "initialization_rate": None, "dry_run": False, "new_filesystem": False}
+
+
+def make_options(folder: Path, **choices: Any) -> RestoreOptions:
+    """Return the options of a confirmed restore with an agent in `folder`, changed by `choices`."""
+    words = ["mirror", "restore", "shop", "--yes", "--json", f"--socket={folder}/agent.sock"]
+    arguments = parse_arguments([*words, f"--state-dir={folder}", "--timeout=60s"])
+    return read_options(RestoreOptions, arguments, timeout_ms=arguments.timeout, **choices)
 
 
 class KilledError(BaseException):
@@ -82,14 +90,7 @@ class World:
         return self.prepare(backup, from_cluster, **choices).run()
 
     def prepare(self, backup: str | None = None, from_cluster: str | None = None, **choices: Any) -> Restore:
-        options = Namespace(
-            socket=self.folder / "agent.sock",
-            json=True,
-            yes=True,
-            backup=backup,
-            from_cluster=from_cluster,
-            **DEFAULT_CHOICES | choices,
-        )
+        options = make_options(self.folder, backup=backup, from_cluster=from_cluster, **choices)
         return Restore(options, self, self.layout, self)  # type: ignore[arg-type]
 
     def spend_call(self) -> None:
@@ -262,14 +263,7 @@ def test_interrupted_copy_neither_overrides_the_chosen_cluster_nor_keeps_its_hol
             world.run()
     world.calls_left = -1
     assert world.run(from_cluster="osaka").backup == "snap-osaka"
-    options = Namespace(
-        socket=world.folder / "agent.sock",
-        json=True,
-        yes=True,
-        backup=None,
-        from_cluster=None,
-        **DEFAULT_CHOICES,
-    )
+    options = make_options(world.folder)
     (restore := Restore(options, world, world.layout, world)).run()
     assert restore.held == [None], "the backup already had a hold"
 

@@ -23,14 +23,11 @@ from agent.cli.guided.restore.layout import MirrorDevice, read_layout
 from agent.executor.restore_gate import WORK_DIRECTORY
 from agent.system.backup_view import Backup
 from agent.system.operation_record import RESTORE, OperationRecord, Reformat
-from tests.cli.guided.test_restore import DEFAULT_CHOICES
+from tests.cli.guided.test_restore import make_options
 from tests.cli.guided.test_unprotect_command import STOPPED, read_config, scene
 
 __all__ = ["scene"]
 
-OPTIONS = {"test": False, "release": False, "timeout": 60_000} | dict.fromkeys(
-    ("backup", "from_cluster", "to", "test_command")
-)
 BLOCKED = {"states": {"files": "OSU", "unit": "OSU"}}  # The markers keep these resources from starting.
 
 
@@ -52,7 +49,11 @@ class Storage:
         self.account.record_test.return_value = ""
 
     def restore(self, **choices):
-        return self.scene.run(command.restore, hierarchy="app", **OPTIONS | DEFAULT_CHOICES | choices)
+        scene = self.scene
+        defaults = {"hierarchy": "app", "json": False, "state_dir": scene.state_dir}
+        code = command.restore(make_options(scene.folder, **defaults | choices))
+        scene.out, scene.err = scene.capsys.readouterr()
+        return code
 
     def interrupt(self, **state):
         """Leave the record of a killed restore to new filesystems."""

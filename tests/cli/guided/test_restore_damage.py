@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import subprocess
-from argparse import Namespace
 from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
@@ -18,7 +17,7 @@ from agent.cli.guided.steps import StepError
 from agent.cli.operate import snapshot_manifest
 from agent.executor.restore_gate import MARKER
 from agent.system import leftovers
-from tests.cli.guided.test_restore import DEFAULT_CHOICES, make_world
+from tests.cli.guided.test_restore import make_options, make_world
 from tests.cli.guided.test_restore_volumes import FILESYSTEM, layout_of
 from tests.support.capabilities import LOOP_DEVICES, installed, needs
 
@@ -86,14 +85,7 @@ def test_failure_names_the_fresh_filesystem_and_stops_nothing(disk, make_world, 
     monkeypatch.setattr(command, "_read_layout", lambda *_: (None, world.layout))
     claim = MagicMock(reformat=None, ending=lambda _: nullcontext())
     monkeypatch.setattr(command, "Claim", lambda *_: claim)
-    options = Namespace(
-        socket=world.folder / "agent.sock",
-        json=True,
-        yes=True,
-        backup=None,
-        from_cluster=None,
-        **DEFAULT_CHOICES,
-    )
+    options = make_options(world.folder)
     with pytest.raises(StepError) as raised:
         command._Command(options, world, world.layout, world)._restore(None)
     assert "add --new-filesystem" in raised.value.hint

@@ -19,8 +19,10 @@ from msgspec.structs import replace
 from agent.api.client import AgentClient
 from agent.aws.client import Client
 from agent.aws.setup import new_session
+from agent.cli.common.arguments import read_options
 from agent.cli.guided.restore import account, copies
 from agent.cli.guided.restore.account import Account
+from agent.cli.guided.restore.options import RestoreOptions
 from agent.cli.guided.restore.procedure import Restore
 from agent.cli.operate.snapshot_retention import COPY_OF, HOLD
 from agent.cli.operate.snapshot_schedule import SchedulePass
@@ -113,8 +115,9 @@ class Regions(Schedule):
             assert asyncio.run(done).errors == {}
 
     def restore(self, arguments):
-        options, site = build_parser().parse_args([*arguments, "--yes", "--json"]), self.site
-        options.socket = site.world.folder / "agent.sock"
+        parsed, site = build_parser().parse_args([*arguments, "--yes", "--json"]), self.site
+        socket = site.world.folder / "agent.sock"
+        options = read_options(RestoreOptions, parsed, socket=socket, timeout_ms=parsed.timeout)
         with asyncio.Runner() as runner, open_session(site.config.aws.region) as aws:
             client = Account(runner, aws, site.config, site.world.layout)
             client._machine = site.machine

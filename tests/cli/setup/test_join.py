@@ -212,7 +212,8 @@ def test_join_and_invite_suggest_sudo_on_permission_error(verb: tuple[str, ...],
     places = ["--config", f"{closed}/cluster.toml", "--socket", f"{closed}/run/agent.sock"]
     argv = [*verb, *places, "--state-dir", f"{closed}/state"]
     program = (  # Import everything first, because the other user may be unable to read the modules.
-        "import os, sys, agent.cli.setup.invite, agent.cli.guided.join; from agent.cli import main; "
+        "import os, sys, agent.cli.procedures.invite, agent.cli.procedures.join; "
+        "from agent.cli import main; "
         "agent.cli.parser.build_parser(); agent.cli.common.config_file.kits(); "
         "os.geteuid() or os.seteuid(65534); sys.exit(main.main())"
     )

@@ -8,7 +8,6 @@ Invariants:
 from __future__ import annotations
 
 import json
-from argparse import Namespace
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -21,6 +20,7 @@ from agent.cli.guided.aws.discovery import Site
 from agent.cli.guided.aws.items.arbiter import KEY_SCHEMA, KEY_TYPE, Table
 from agent.cli.guided.aws.items.base import Item
 from agent.cli.guided.aws.items.iam import Attachment, Policy, Role, Statement
+from agent.cli.guided.aws.options import SetupOptions
 from agent.cli.guided.conventions import NewCluster, arbiter_table, render_config, route_parameters
 from agent.cli.guided.steps import StepError
 from agent.cli.operate.snapshot_policy import BILLING, backup_permissions, volume_permissions
@@ -108,7 +108,7 @@ def plan_policies(account: Account, site: Site, cluster: NewCluster) -> Iterator
         )
 
 
-def plan_backups(account: Account, site: Site, cluster: str, options: Namespace) -> list[Permission]:
+def plan_backups(account: Account, site: Site, cluster: str, options: SetupOptions) -> list[Permission]:
     """Return the requested permissions for backups of the data volumes that the nodes have now."""
     region = options.copy_backups_to
     if not (options.with_backups or region or options.restore_from):

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from argparse import Namespace
 from collections.abc import Iterator
 
 from agent.cli.guided.aws.account import Account
 from agent.cli.guided.aws.discovery import Site
 from agent.cli.guided.conventions import NewCluster
-from agent.cli.guided.entry_points.lookup import find_entry_points, required_apis
+from agent.cli.guided.entry_points.lookup import EntryPointOptions, find_entry_points, required_apis
 from agent.cli.guided.entry_points.model import Nodes
 from agent.cli.ui.terminal import print_error
 from agent.config.model import Address
@@ -23,7 +22,7 @@ _HINT = (
 
 
 def plan_permissions(
-    account: Account, site: Site, cluster: NewCluster, options: Namespace
+    account: Account, site: Site, cluster: NewCluster, options: EntryPointOptions
 ) -> list[Permission]:
     """Verify the requested entry points, print the advice about them, and return what the nodes need."""
     interfaces = {str(node.address): node.interface for node in site.nodes}

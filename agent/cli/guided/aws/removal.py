@@ -9,7 +9,6 @@ Invariants:
 from __future__ import annotations
 
 import json
-from argparse import Namespace
 from collections.abc import Iterator
 from ipaddress import ip_address
 
@@ -29,6 +28,7 @@ from agent.cli.guided.aws.items.vpc import (
     find_routes,
     parse_rules,
 )
+from agent.cli.guided.aws.options import TeardownOptions
 from agent.cli.guided.aws.record import Record, read_records
 from agent.cli.guided.conventions import arbiter_table
 from agent.cli.guided.steps import StepError
@@ -41,15 +41,15 @@ NOT_RECORDED = "it is not recorded, so it may belong to Terraform or to a set-up
 class Removal:
     """The teardown of one cluster in one VPC. `plan` fills `kept` with the reasons for what stays."""
 
-    def __init__(self, account: Account, options: Namespace) -> None:
+    def __init__(self, account: Account, options: TeardownOptions) -> None:
         """Read the account. Raise StepError if the cluster's VPC is ambiguous."""
-        self._account, self._options, self._name = account, options, str(options.name)
+        self._account, self._options, self._name = account, options, options.name
         records, named = read_records(account), traces.find_named_items(account, self._name)
         self._vpcs = {*named, *(record.vpc for record in records if record.cluster == self._name)}
         if len(self._vpcs) > 1 and not options.vpc:
             text = f"several VPCs have a cluster named {self._name}: {', '.join(sorted(self._vpcs))}"
             raise StepError(text, "select one with --vpc", exits.USAGE)
-        self.vpc: str = options.vpc or min(self._vpcs, default="")
+        self.vpc = options.vpc or min(self._vpcs, default="")
         # A second teardown needs these options, because the first deletes the arbiter and its evidence.
         self._confirm = f"--vpc {shell_word(self.vpc)} --assume-destroyed"
         self.recorded_clusters = sorted({record.cluster for record in records})

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from argparse import Namespace
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import replace
@@ -13,6 +12,7 @@ from agent.cli.guided.aws.account import Account
 from agent.cli.guided.aws.change import Change
 from agent.cli.guided.aws.discovery import Site, discover, discover_second_path
 from agent.cli.guided.aws.items.vpc import Member
+from agent.cli.guided.aws.options import SetupOptions
 from agent.cli.guided.aws.record import UNRECORDED, Record, read_records
 from agent.cli.guided.conventions import NewCluster, default_node_name, notice_topic
 from agent.cli.guided.steps import Outcome, StepError, run_plan
@@ -22,7 +22,7 @@ from agent.config.model import Address
 from agent.system.manual import page
 
 
-def set_up(options: Namespace) -> int:
+def set_up(options: SetupOptions) -> int:
     """Plan the changes to the account, and then apply them or print them as commands or code."""
     try:
         cluster = _new_cluster(options)
@@ -56,7 +56,7 @@ def set_up(options: Namespace) -> int:
     return exits.OK
 
 
-def _new_cluster(options: Namespace) -> NewCluster:
+def _new_cluster(options: SetupOptions) -> NewCluster:
     """Return the cluster that `kage init` creates from the same arguments."""
     hosts: list[Address] = [*options.nodes, *options.witness]
     addresses = [*hosts, *([options.vip] if options.vip else [])]
@@ -79,7 +79,7 @@ def _new_cluster(options: Namespace) -> NewCluster:
     )
 
 
-def _complete(account: Account, site: Site, cluster: NewCluster, options: Namespace) -> NewCluster:
+def _complete(account: Account, site: Site, cluster: NewCluster, options: SetupOptions) -> NewCluster:
     """Return the cluster with the settings that depend on the account."""
     if options.notify:
         topic = notice_topic(cluster.name, site.account, account.region)
@@ -93,7 +93,7 @@ def _complete(account: Account, site: Site, cluster: NewCluster, options: Namesp
     )
 
 
-def _plan(account: Account, site: Site, cluster: NewCluster, options: Namespace) -> Iterator[Change]:
+def _plan(account: Account, site: Site, cluster: NewCluster, options: SetupOptions) -> Iterator[Change]:
     if cluster.has_arbiter:
         yield access.plan_table(account, cluster.name)
     if options.create_endpoint:

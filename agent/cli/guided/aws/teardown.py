@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from argparse import Namespace
 from contextlib import closing
 
 from agent.cli import exits
 from agent.cli.guided.aws import execution
 from agent.cli.guided.aws.account import Account
+from agent.cli.guided.aws.options import TeardownOptions
 from agent.cli.guided.aws.removal import Removal
 from agent.cli.guided.steps import StepError, run_plan
 from agent.cli.ui.terminal import print_error, print_json_line, print_line, print_text
 
 
-def tear_down(options: Namespace) -> int:
+def tear_down(options: TeardownOptions) -> int:
     """Plan the removal of a cluster's items, and then apply it or print it as AWS CLI commands."""
     if options.assume_destroyed and not options.vpc:
         print_error(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import fcntl
-from argparse import Namespace
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
@@ -26,8 +25,8 @@ from agent.cli.guided.restore.account import Account
 from agent.cli.guided.restore.exchange import DAMAGE_HINT, KEPT_PREFIX, Exchange
 from agent.cli.guided.restore.fresh import FreshRestore
 from agent.cli.guided.restore.layout import Layout, read_layout
+from agent.cli.guided.restore.options import RestoreOptions
 from agent.cli.guided.restore.procedure import Restore
-from agent.cli.guided.restore.source import read_choices
 from agent.cli.guided.steps import StepError, interrupt_on_signals
 from agent.cli.operate.snapshot_volumes import SnapshotError, open_session, resolve_volumes
 from agent.cli.ui.terminal import print_error, print_json, print_line
@@ -53,19 +52,18 @@ class BackupTestReport(msgspec.Struct, frozen=True, kw_only=True):
     reason: str
 
 
-def restore(options: Namespace) -> int:
+def restore(options: RestoreOptions) -> int:
     """Run `kage mirror restore`."""
     with ending_with_kills(options.socket, dry_run=options.dry_run, json=options.json):
         return _restore(options)
 
 
-def _restore(options: Namespace) -> int:
+def _restore(options: RestoreOptions) -> int:
     if options.test_command is not None and not options.test:
         print_error("--command applies only to a test", "add --test")
         return exits.USAGE
-    choices = read_choices(options)
     replaces = not (options.test or options.to or options.release)
-    if not replaces and (choices.added or choices.dry_run or choices.new_filesystem):
+    if not replaces and (options.added or options.dry_run or options.new_filesystem):
         text = "--added, --dry-run and --new-filesystem apply only to a restore that replaces the data"
         print_error(text, "remove them, or remove --to, --test or --release")
         return exits.USAGE
@@ -75,13 +73,13 @@ def _restore(options: Namespace) -> int:
         command = f"kage mirror restore {layout.name}"
         with (
             lock_host(options, [layout.name], command)
-            if replaces and not choices.dry_run
+            if replaces and not options.dry_run
             else nullcontext() as holder,
             _lock_volumes(options, layout),
             asyncio.Runner() as runner,
             open_session(config.aws.region) as aws,
         ):
-            account = Account(runner, aws, config, layout, initialization_rate=choices.initialization_rate)
+            account = Account(runner, aws, config, layout, initialization_rate=options.initialization_rate)
             return _Command(options, client, layout, account).run(holder)
     except (AwsError, ConfigError, SnapshotError, StepError) as error:
         return _as_step_error(error).report()
@@ -101,7 +99,7 @@ def _as_step_error(error: Exception) -> StepError:
 
 
 @contextmanager
-def _lock_volumes(options: Namespace, layout: Layout) -> Iterator[None]:
+def _lock_volumes(options: RestoreOptions, layout: Layout) -> Iterator[None]:
     """Lock the hierarchy's temporary volumes on this node, which every mode of the command cleans up."""
     path = start_lock_path(options.socket.parent, layout.name).with_suffix(".lock")
     path.parent.mkdir(mode=0o700, exist_ok=True)
@@ -117,7 +115,9 @@ def _lock_volumes(options: Namespace, layout: Layout) -> Iterator[None]:
 class _Command:
     """One run of the command, which holds the hierarchy's lock on this node."""
 
-    def __init__(self, options: Namespace, client: AgentClient, layout: Layout, account: Account) -> None:
+    def __init__(
+        self, options: RestoreOptions, client: AgentClient, layout: Layout, account: Account
+    ) -> None:
         self._options, self._client, self._layout, self._account = options, client, layout, account
         self._cluster = options.from_cluster or account.cluster
 
@@ -131,9 +131,9 @@ class _Command:
         copies.unmount_copies(self._layout, "restore")  # A killed command leaves its mounts.
         try:
             with interrupt_on_signals():
-                return (
-                    self._test() if options.test else self._mount() if options.to else self._restore(holder)
-                )
+                if options.test:
+                    return self._test()
+                return self._mount(options.to) if options.to else self._restore(holder)
         finally:
             hint = f"run: kage mirror restore {self._layout.name} --release"
             with _best_effort("a temporary volume may remain, and is billed", hint):
@@ -147,16 +147,15 @@ class _Command:
         self._account.delete_abandoned(owner, ["files"] if copies.mounted_at(self._layout, "files") else [])
 
     def _restore(self, holder: Holder | None) -> int:
-        name = self._layout.name
-        choices = read_choices(self._options)
-        claim = Claim(self._options, name, holder)
+        options, name = self._options, self._layout.name
+        claim = Claim(options, name, holder)
         claim.require_admission(RESTORE)
-        arguments = self._options, self._client, self._layout, self._account
-        is_fresh = choices.new_filesystem or claim.reformat is not None
+        arguments = options, self._client, self._layout, self._account
+        is_fresh = options.new_filesystem or claim.reformat is not None
         procedure = FreshRestore(*arguments, claim=claim) if is_fresh else Restore(*arguments)
         restart = f"to begin again, run `kage recover {name} --abandon`, and add --new-filesystem"
         hint = f"fix the cause and repeat the command; {restart}" if is_fresh else DAMAGE_HINT
-        if choices.dry_run:
+        if options.dry_run:
             with self._explaining_damage(hint):
                 plan = procedure.dry_run()
             self._print(plan, "\n  ".join(plan.plan) + "\nDry run: nothing was changed.")
@@ -187,7 +186,7 @@ class _Command:
             for tag in stopped:
                 print_error(f"{tag} stays stopped, as it was before the restore", f"run: kage start {tag}")
             state = "has" if stopped else "is in service with"
-            undo = f"kage mirror restore {name} --backup {report.undo}{' --added keep' * choices.keeps_added}"
+            undo = f"kage mirror restore {name} --backup {report.undo}{' --added keep' * options.keeps_added}"
             self._print(
                 report,
                 f"{name} {state} the data of {report.backup} ({report.downtime_s:.0f} s down).\n"
@@ -211,8 +210,8 @@ class _Command:
                 raise copies.DamagedBackupError(text) from error
             raise StepError(text, hint) from error
 
-    def _mount(self) -> int:
-        layout, base = self._layout, self._options.to.resolve()
+    def _mount(self, directory: Path) -> int:
+        layout, base = self._layout, directory.resolve()
         release = f"kage mirror restore {layout.name} --release"
         if earlier := copies.mounted_at(layout, "files"):
             raise StepError(f"a backup of {layout.name} is already mounted on {earlier}", f"run: {release}")
@@ -250,7 +249,7 @@ class _Command:
                     layout,
                     opened,
                     test_command,
-                    timeout_s=options.timeout / 1_000,
+                    timeout_s=options.timeout_ms / 1_000,
                     is_owner=lambda: self._owner() == layout.me,
                 )
         except copies.DamagedBackupError as error:

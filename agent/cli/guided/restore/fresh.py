@@ -14,7 +14,6 @@ Invariants:
 from __future__ import annotations
 
 import time
-from argparse import Namespace
 from dataclasses import replace
 from pathlib import Path
 
@@ -31,6 +30,7 @@ from agent.cli.guided.restore.account import Account
 from agent.cli.guided.restore.copies import Copy, DamagedBackupError
 from agent.cli.guided.restore.exchange import JOURNAL, KEPT_PREFIX, MIXED, Journal, Phase
 from agent.cli.guided.restore.layout import Layout
+from agent.cli.guided.restore.options import RestoreOptions
 from agent.cli.guided.restore.procedure import Restore, require_accepted
 from agent.cli.guided.restore.source import Source
 from agent.cli.guided.steps import StepError, ignore_signals
@@ -43,7 +43,7 @@ class FreshRestore(Restore):
     """One run of a restore to new filesystems, or of its repetition on any node."""
 
     def __init__(
-        self, options: Namespace, client: AgentClient, layout: Layout, account: Account, *, claim: Claim
+        self, options: RestoreOptions, client: AgentClient, layout: Layout, account: Account, *, claim: Claim
     ) -> None:
         super().__init__(options, client, layout, account)
         self._claim = claim
@@ -56,7 +56,7 @@ class FreshRestore(Restore):
 
     def _require_supported(self, view: HierarchyView) -> None:
         super()._require_supported(view)
-        if self._choices.keeps_added:
+        if self._options.keeps_added:
             raise StepError("a fresh filesystem keeps no files", "use --added set-aside")
 
     def _describe_dry_run(self, view: HierarchyView) -> tuple[str, list[str]]:
@@ -94,7 +94,7 @@ class FreshRestore(Restore):
             replace(self._layout, binds=[]),
             opened,
             None,
-            timeout_s=self._options.timeout / 1_000,
+            timeout_s=self._options.timeout_ms / 1_000,
             is_owner=lambda: False,
         )
         if result == "failed":

@@ -13,9 +13,9 @@ from __future__ import annotations
 import fcntl
 import os
 import time
-from argparse import Namespace
 from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import replace
 
 import msgspec
 
@@ -33,7 +33,8 @@ from agent.cli.guided.restore.account import RESTORING, Account
 from agent.cli.guided.restore.exchange import DAMAGE_HINT, KEPT_PREFIX, Exchange, Journal, Phase
 from agent.cli.guided.restore.inspection import KEEP, SET_ASIDE, Additions, find_additions
 from agent.cli.guided.restore.layout import Layout
-from agent.cli.guided.restore.source import Source, inspect_backup, read_choices
+from agent.cli.guided.restore.options import RestoreOptions
+from agent.cli.guided.restore.source import Source, inspect_backup
 from agent.cli.guided.steps import StepError, ignore_signals
 from agent.cli.operate.snapshot_retention import HOLD
 from agent.cli.ui.terminal import ProgressLine, confirm_by_typing, print_error, print_line
@@ -62,7 +63,9 @@ class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
 class Restore:
     """One run of the restore of a hierarchy on this node."""
 
-    def __init__(self, options: Namespace, client: AgentClient, layout: Layout, account: Account) -> None:
+    def __init__(
+        self, options: RestoreOptions, client: AgentClient, layout: Layout, account: Account
+    ) -> None:
         self._options, self._client, self._layout, self._account = options, client, layout, account
         self._name, self._exchange = layout.name, Exchange(layout)
         self._lock_path = start_lock_path(options.socket.absolute().parent.resolve(), layout.name)
@@ -73,7 +76,6 @@ class Restore:
         self._set_planning: Callable[[bool], object] = bool
         self.stale_undo = ""  # The backup of the old data, if the restore was then abandoned.
         self.restored = ""  # The backup whose data is in place.
-        self._choices = read_choices(options)
         self._source: Source | None = None
         self._stopped_at_s: float | None = None
 
@@ -166,10 +168,10 @@ class Restore:
     def _repetition(self) -> list[str]:
         """Return the arguments with which systemd repeats this run."""
         arguments = ["mirror", "restore", self._name]
-        if self._choices.added:
-            arguments.append(f"--added={self._choices.added}")
-        if self._choices.initialization_rate:
-            arguments.append(f"--initialization-rate={self._choices.initialization_rate}")
+        if self._options.added:
+            arguments.append(f"--added={self._options.added}")
+        if self._options.initialization_rate:
+            arguments.append(f"--initialization-rate={self._options.initialization_rate}")
         return arguments
 
     def _open(self, view: HierarchyView) -> bool:
@@ -229,8 +231,8 @@ class Restore:
         options = self._options
         is_same_source = earlier and options.from_cluster in {None, earlier.from_cluster}
         if earlier and is_same_source and options.backup in {None, earlier.backup}:
-            if earlier.added.paths and not self._choices.added:
-                self._choices = self._choices._replace(added=KEEP if earlier.added.are_kept else SET_ASIDE)
+            if earlier.added.paths and not self._options.added:
+                self._options = replace(options, added=KEEP if earlier.added.are_kept else SET_ASIDE)
             if self._source is None:
                 self._say(f"Continuing the interrupted restore of {earlier.backup}.")
             return earlier.backup, earlier.from_cluster
@@ -257,7 +259,7 @@ class Restore:
         return self._exchange.save(journal, undo=undo, stopped=earlier.stopped if earlier else [])
 
     def _agrees_with(self, added: Additions) -> bool:
-        return not added.paths or added.are_kept == self._choices.keeps_added
+        return not added.paths or added.are_kept == self._options.keeps_added
 
     def _plan(self, wanted: str | None, cluster: str | None) -> tuple[Journal, str, list[str]]:
         """Return the journal of a new restore, the description of its source, and its steps."""
@@ -271,7 +273,7 @@ class Restore:
                 raise StepError(
                     f"{self._name} has no data named {wanted}", f"kept data: {', '.join(found) or 'none'}"
                 )
-            added = find_additions(self._layout, exchange.find_kept(wanted), self._choices.added)
+            added = find_additions(self._layout, exchange.find_kept(wanted), self._options.added)
             journal = Journal(
                 backup=wanted, from_cluster=cluster, kept=kept, phase=Phase.STOPPING, added=added
             )
@@ -292,7 +294,7 @@ class Restore:
         return time.strftime(f"{KEPT_PREFIX}%Y%m%dT%H%M%SZ", time.gmtime())
 
     def _estimate(self, source: Source, size: int) -> plan.Estimate:
-        return plan.estimate_copy(source.trees.values(), size, self._choices.initialization_rate)
+        return plan.estimate_copy(source.trees.values(), size, self._options.initialization_rate)
 
     def _resume(self, journal: Journal, wanted: str | None, cluster: str | None) -> Journal:
         """Continue after files have moved. A restore in place may still change to another backup."""
@@ -316,7 +318,7 @@ class Restore:
 
     def _mount_backup(self, wanted: str | None, cluster: str | None) -> Source:
         backup = self._account.choose(wanted, cluster, replaces=True)
-        if not self._choices.dry_run:
+        if not self._options.dry_run:
             self.held.append(cluster)  # A killed run may have left the hold.
             if not (backup.held or backup.other_volumes):  # This cluster deletes only its own backups.
                 self._account.tag(backup, {HOLD: RESTORING})
@@ -327,7 +329,7 @@ class Restore:
             copies.mount_copies(self._layout, opened, self._base, "restore")
         self._exchange.require_usable(self._base)
         missing = backup.missing_mirrors
-        trees, added, notes = inspect_backup(self._layout, self._base, missing, self._choices.added)
+        trees, added, notes = inspect_backup(self._layout, self._base, missing, self._options.added)
         taken = time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(backup.taken_time))
         warning = ", which has failed its test" if backup.test_passed is False else ""
         description = f"the backup {backup.id} of {taken}{warning}"

@@ -1,36 +1,15 @@
-"""The backup that a restore has mounted, and the operator's choices about its use."""
+"""The backup that a restore has mounted."""
 
 from __future__ import annotations
 
-from argparse import Namespace
 from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
 
 from agent.cli.guided.restore.copies import DamagedBackupError, below
-from agent.cli.guided.restore.inspection import KEEP, Additions, compare_host, find_additions
+from agent.cli.guided.restore.inspection import Additions, compare_host, find_additions
 from agent.cli.guided.restore.layout import Layout
 from agent.cli.guided.restore.staging import Tree
-
-
-class Choices(NamedTuple):
-    """The options that determine how a backup is restored."""
-
-    added: str | None
-    initialization_rate: int | None
-    dry_run: bool
-    new_filesystem: bool
-
-    @property
-    def keeps_added(self) -> bool:
-        """Return whether the directories that the backup lacks keep their files."""
-        return self.added == KEEP
-
-
-def read_choices(options: Namespace) -> Choices:
-    """Return the choices in the options of the command."""
-    return Choices(options.added, options.initialization_rate, options.dry_run, options.new_filesystem)
 
 
 @dataclass(frozen=True, kw_only=True)

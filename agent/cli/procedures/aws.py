@@ -1,0 +1,20 @@
+"""The handlers of `kage aws`."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+
+from agent.cli.common.arguments import read_options
+from agent.cli.guided.aws.options import SetupOptions, TeardownOptions
+from agent.cli.guided.aws.setup import set_up
+from agent.cli.guided.aws.teardown import tear_down
+
+
+def run_setup(arguments: Namespace) -> int:
+    """Run `kage aws setup`."""
+    return set_up(read_options(SetupOptions, arguments))
+
+
+def run_teardown(arguments: Namespace) -> int:
+    """Run `kage aws teardown`."""
+    return tear_down(read_options(TeardownOptions, arguments))

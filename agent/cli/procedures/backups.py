@@ -1,0 +1,19 @@
+"""The handlers of `kage mirror snapshot` and `kage mirror backups`."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+
+from agent.cli.common.arguments import read_options
+from agent.cli.operate.mirror_snapshot import SnapshotOptions, make_snapshot
+from agent.cli.operate.snapshot_list import ListOptions, list_backups
+
+
+def run_snapshot(arguments: Namespace) -> int:
+    """Run `kage mirror snapshot`."""
+    return make_snapshot(read_options(SnapshotOptions, arguments))
+
+
+def run_backups(arguments: Namespace) -> int:
+    """Run `kage mirror backups`."""
+    return list_backups(read_options(ListOptions, arguments))

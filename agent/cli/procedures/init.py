@@ -1,0 +1,14 @@
+"""The handler of `kage init`."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+
+from agent.cli.common.arguments import read_options
+from agent.cli.guided.init import init
+from agent.cli.guided.init_options import InitOptions
+
+
+def run_init(arguments: Namespace) -> int:
+    """Run `kage init`."""
+    return init(read_options(InitOptions, arguments))

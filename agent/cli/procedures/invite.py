@@ -1,0 +1,13 @@
+"""The handler of `kage node invite`."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+
+from agent.cli.common.arguments import read_options
+from agent.cli.setup.invite import InviteOptions, invite
+
+
+def run_invite(arguments: Namespace) -> int:
+    """Run `kage node invite`."""
+    return invite(read_options(InviteOptions, arguments, timeout_ms=arguments.timeout))

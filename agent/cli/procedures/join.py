@@ -1,0 +1,13 @@
+"""The handler of `kage join`."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+
+from agent.cli.common.arguments import read_options
+from agent.cli.guided.join import JoinOptions, join
+
+
+def run_join(arguments: Namespace) -> int:
+    """Run `kage join`."""
+    return join(read_options(JoinOptions, arguments, timeout_ms=arguments.timeout))
