@@ -268,8 +268,7 @@ def test_declined_plan_restores_nothing(make_world, monkeypatch, place, wanted):
     world = make_world(in_place=place is FILLING)
     if place:
         kill_at(world, place)
-    before, restore = read_tree(world.roots[0]), world.prepare(wanted)
-    restore._options.yes = False
+    before, restore = read_tree(world.roots[0]), world.prepare(wanted, yes=False)
     monkeypatch.setattr(procedure, "confirm_by_typing", lambda *_: False)
     with pytest.raises(procedure.NotConfirmedError):
         restore.run()
