@@ -25,8 +25,8 @@ _STOPPING_HANDLERS = (
     "operate.maintenance:",
     "operate.drill:",
     "operate.tasks:",
-    "guided.protect.",
-    "guided.unprotect.",
+    "procedures.protect:",
+    "procedures.unprotect:",
 )
 
 

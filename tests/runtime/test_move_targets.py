@@ -17,6 +17,7 @@ from agent.api.views.plan import with_readiness
 from agent.aws.timeouts import budget_per_call_s
 from agent.cli.common import host_checks
 from agent.cli.operate import plan
+from agent.cli.ui.plan import needs_force
 from agent.config.model import AwsSetup
 from agent.console import upstream
 from agent.core.enums import Phase
@@ -126,12 +127,12 @@ async def test_plan_warns_of_unready_target(
             Facade(cast("Any", a.agent), a.services),
             PlanWanted(event="in-service", name=NAME, node=PEER),
         )
-        assert not plan._needs_force(await facade.plan(move))
+        assert not needs_force(await facade.plan(move))
         findings["b"] = [NO_RESPONSE]
         for request in (move, PlanWanted(event="leave", name=ME), PlanWanted(event="node-lost", name=ME)):
             report = await facade.plan(request)
             assert "warning: b is not ready" in repr(plan.plan_page(report, width=100, bar="-"))
-            assert plan._needs_force(report) is (request.event != "node-lost")
+            assert needs_force(report) is (request.event != "node-lost")
 
 
 def test_plan_names_known_shortfalls_of_target_once() -> None:

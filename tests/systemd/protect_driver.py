@@ -16,8 +16,8 @@ from typing import Any
 from unittest.mock import patch
 
 from agent.api.client import AgentClient
-from agent.cli.guided.protect import storage, tables
-from agent.cli.guided.protect.cluster import Cluster, RejectedError
+from agent.cli.guided.protect import cluster, storage, tables
+from agent.cli.guided.protect.cluster import RejectedError
 from agent.cli.main import main
 
 
@@ -78,9 +78,10 @@ if __name__ == "__main__":
         notes=lambda _self: [],
     ).start()
     patch.object(storage, "plan_host", lambda _name: [], create=True).start()  # Earlier releases have it.
-    patch.object(Cluster, "add", with_fault(Cluster.add, RejectedError, fault)).start()
-    patch.object(Cluster, "change", with_fault(Cluster.change, RejectedError, fault)).start()
-    if hasattr(Cluster, "change_host"):  # The driver also runs the code of 0.3.0.
+    base = getattr(cluster, "BaseCluster", cluster.Cluster)  # Releases up to 0.7.0 have only one class.
+    patch.object(base, "add", with_fault(base.add, RejectedError, fault)).start()
+    patch.object(base, "change", with_fault(base.change, RejectedError, fault)).start()
+    if hasattr(base, "change_host"):  # The driver also runs the code of 0.3.0.
         from agent.cli.guided.unprotect.inventory import Inventory
         from agent.services.hosts import messages, system
         from agent.system import programs
@@ -91,7 +92,7 @@ if __name__ == "__main__":
         home = programs if hasattr(programs, "kage_command") else system  # It moved after 0.6.0.
         patch.object(home, "kage_command", lambda: [sys.executable, __file__, repetition_fault]).start()
         patch.object(system, "run", with_fault(system.run, messages.HostError, fault)).start()
-        patch.object(Cluster, "change_host", with_fault(Cluster.change_host, RejectedError, fault)).start()
+        patch.object(base, "change_host", with_fault(base.change_host, RejectedError, fault)).start()
     if "WITH_NEWER_AGENT" in os.environ:
         patch.object(AgentClient, "_exchange", allow_outdated_mirror(AgentClient._exchange)).start()
     sys.exit(main())

@@ -124,3 +124,15 @@ def is_making_progress(hierarchy: HierarchyView) -> bool:
         if state.action in ACTION_LABELS
     ]
     return any(state.progress or not state.why for state in running)
+
+
+def describe_actions(hierarchy: HierarchyView) -> str:
+    """Describe the running resource actions, such as "db-02: restoring… cyde_5_0", or return ""."""
+    if hierarchy.move is not None and hierarchy.move.draining:  # The first remove action is only waiting.
+        return f"{hierarchy.owner}: draining… serving clients until slow requests finish"
+    return ", ".join(
+        f"{node}: {ACTION_LABELS[state.action]} {resource.tag}{state.progress and f' ({state.progress})'}"
+        for resource in reversed(hierarchy.resources)
+        for node, state in resource.nodes.items()
+        if state.action in ACTION_LABELS
+    )

@@ -8,6 +8,7 @@ from agent.api.analysis.goals import (
     ACTION_LABELS,
     Goal,
     Observation,
+    describe_actions,
     describe_failure,
     describe_stop_failure,
     ineligibility,
@@ -24,7 +25,6 @@ from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView, StatusReport
 from agent.cli.common.overtime import OvertimeWarnings
 from agent.cli.common.polling import Waiter, WaitResult
-from agent.cli.ui.status import describe_actions
 from agent.system.condition_view import is_timely_stop
 
 

@@ -7,7 +7,6 @@ the timeouts, the reconnection to a restarting agent, the progress line and the 
 from __future__ import annotations
 
 import time
-from argparse import Namespace
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import TypeVar
@@ -96,6 +95,16 @@ class WaitTimer:
 
 
 @dataclass(frozen=True, kw_only=True)
+class WaitOptions:
+    """The options of a command that waits for its result."""
+
+    timeout: int | None  # In milliseconds. None selects the idle timeout.
+    json: bool
+    is_default_timeout: bool = False  # Whether `timeout` is a default, which a slow start or stop may extend.
+    no_wait: bool = False  # Return as soon as the agent has accepted the request.
+
+
+@dataclass(frozen=True, kw_only=True)
 class Waiter:
     """The settings of a wait. Without `timeout_s` and `idle_s`, the idle timeout is `IDLE_TIMEOUT_S`."""
 
@@ -111,12 +120,12 @@ class Waiter:
 
     @classmethod
     def from_options(
-        cls, options: Namespace, interrupt_hint: str = _WATCH_HINT, *, interval_s: float | None = None
+        cls, options: WaitOptions, interrupt_hint: str = _WATCH_HINT, *, interval_s: float | None = None
     ) -> Waiter:
         """Return the settings for a command's `--timeout` and `--json`."""
         return cls(
             timeout_s=None if options.timeout is None else options.timeout / 1_000,
-            is_default=getattr(options, "is_default_timeout", False),
+            is_default=options.is_default_timeout,
             interval_s=interval_s,
             shows_progress=not options.json,
             interrupt_hint=interrupt_hint,

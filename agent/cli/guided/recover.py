@@ -8,6 +8,8 @@ from agent.api.analysis.lookup import require_hierarchy
 from agent.api.client import AgentClient
 from agent.api.reports import MoveReport
 from agent.cli import exits
+from agent.cli.common.arguments import read_options
+from agent.cli.guided.options import NodeOptions
 from agent.cli.operate import service
 from agent.cli.operate.service import refuse
 from agent.cli.ui.terminal import print_json, print_line
@@ -23,7 +25,7 @@ def recover(options: Namespace) -> int:
     name = options.name
     if all(record.hierarchy != name for record in status.operations):  # Its hierarchy may be deleted.
         name = require_hierarchy(status, name).name
-    response = abandon(options, name)
+    response = abandon(read_options(NodeOptions, options, dry_run=False, yes=False), name)
     if not response.accepted:
         return refuse(options, response.text, "")
     if options.json:

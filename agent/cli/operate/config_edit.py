@@ -23,8 +23,14 @@ from agent.api.reports import ChangeReport
 from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.cli import exits
 from agent.cli.common.merge import merge
-from agent.cli.operate.plan import plan_page
-from agent.cli.setup.config import apply_config_text, print_diff, read_overrides, read_validated_text
+from agent.cli.setup.config import (
+    apply_config_text,
+    print_diff,
+    read_change_options,
+    read_overrides,
+    read_validated_text,
+)
+from agent.cli.ui.plan import plan_page
 from agent.cli.ui.screen import Screen
 from agent.cli.ui.terminal import print_error, print_response, read_line
 from agent.config.load import digest_of
@@ -105,7 +111,9 @@ class _EditSession:
             return self._submit() if self._rebase(text, active) else exits.REFUSED
         if not self._show_plan(text) or not _ask("Apply this change?", default=False):
             return exits.REFUSED
-        return apply_config_text(self._options, text, digest_of(self._base), str(self._path))
+        return apply_config_text(
+            read_change_options(self._options), text, digest_of(self._base), str(self._path)
+        )
 
     def _rebase(self, text: str, active: str) -> bool:
         """Merge a concurrent change into the copy, and return whether that caused no conflict."""

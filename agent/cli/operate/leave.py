@@ -12,18 +12,18 @@ import os
 from argparse import Namespace
 from dataclasses import replace
 
-from agent.api.analysis.goals import Goal, Observation, in_service_on, is_making_progress
+from agent.api.analysis.goals import Goal, Observation, describe_actions, in_service_on, is_making_progress
 from agent.api.analysis.verdict import verdict_headline
 from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView, MoveReport, StatusReport
 from agent.cli import exits
 from agent.cli.common import bystanders
+from agent.cli.common.arguments import read_options
 from agent.cli.common.goals import observe
 from agent.cli.common.kills import KillReporter
 from agent.cli.common.moves import MoveWatcher
 from agent.cli.common.overtime import OvertimeWarnings
-from agent.cli.common.polling import Waiter, WaitResult, all_of
-from agent.cli.ui.status import describe_actions
+from agent.cli.common.polling import Waiter, WaitOptions, WaitResult, all_of
 from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.system import sd_notify
 
@@ -104,7 +104,7 @@ def _await_handover(
     host shutdown, the timeout starts when the local resources have stopped, which their own timeouts
     limit, and systemd would not restart an agent that exits.
     """
-    waiter, unmet = Waiter.from_options(options), list[HierarchyView]()
+    waiter, unmet = Waiter.from_options(read_options(WaitOptions, options)), list[HierarchyView]()
     if _is_stop_command():
         waiter = replace(waiter, timeout_s=None, idle_s=waiter.timeout_s, reconnects=False)
 

@@ -15,12 +15,13 @@ from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView, MoveReport, StatusReport
 from agent.cli import exits
 from agent.cli.common import bystanders
+from agent.cli.common.arguments import read_options
 from agent.cli.common.drain import describe_pending_instances
 from agent.cli.common.goals import observe
 from agent.cli.common.kills import KillReporter
 from agent.cli.common.moves import MoveWatcher
 from agent.cli.common.overtime import OvertimeWarnings
-from agent.cli.common.polling import Waiter, WaitResult, all_of, pending
+from agent.cli.common.polling import Waiter, WaitOptions, WaitResult, all_of, pending
 from agent.cli.ui.terminal import describe_refusal, print_error, print_json, print_line
 from agent.pools.reports import PoolShown
 
@@ -161,7 +162,7 @@ def _wait(
 
     `--timeout` does not limit the starts on other nodes, because existing scripts allow no time for them.
     """
-    waiter, fetch = Waiter.from_options(options), partial(_fetch, client, options)
+    waiter, fetch = Waiter.from_options(read_options(WaitOptions, options)), partial(_fetch, client, options)
     warnings = OvertimeWarnings(client)
 
     def goal(reports: tuple[StatusReport, list[PoolShown] | None]) -> Observation:

@@ -6,11 +6,11 @@ from argparse import Namespace
 from collections.abc import Mapping
 
 from agent.api.client import AgentClient
-from agent.api.reports import AnswerReport
 from agent.cli import exits
+from agent.cli.operate.mirror_jobs import print_mirror_response
 from agent.cli.ui.mirror import mirrors_page
 from agent.cli.ui.screen import Screen
-from agent.cli.ui.terminal import print_json, print_response
+from agent.cli.ui.terminal import print_json
 
 
 def show_mirrors(options: Namespace) -> int:
@@ -46,10 +46,6 @@ def throttle(options: Namespace) -> int:
 
 
 def _send_command(options: Namespace, verb: str, body: Mapping[str, object] | None = None) -> int:
-    return print_mirror_response(options, AgentClient(options.socket).ask_mirror(options.tag, verb, body))
-
-
-def print_mirror_response(options: Namespace, response: AnswerReport) -> int:
-    """Print the agent's response to a mirror command and return the exit code."""
-    hint = f"`kage mirror status {options.tag}` shows the current state"
-    return print_response(response, hint, json=options.json)
+    return print_mirror_response(
+        options.tag, AgentClient(options.socket).ask_mirror(options.tag, verb, body), json=options.json
+    )

@@ -15,21 +15,23 @@ from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport
 from agent.api.reports.mirrors import MirrorReport
 from agent.cli import exits
-from agent.cli.operate.mirror import print_mirror_response
-from agent.cli.operate.mirror_destructive import (
+from agent.cli.common.arguments import read_options
+from agent.cli.operate.mirror_creation import (
+    FirstReplicaOptions,
     activate_first_replica,
     parse_node_list,
     prepare_disks,
 )
-from agent.cli.operate.mirror_jobs import await_job
+from agent.cli.operate.mirror_jobs import await_job, print_mirror_response
 from agent.cli.ui.terminal import print_error, print_json, print_line
 
 
-def convert(options: Namespace) -> int:
+def convert(arguments: Namespace) -> int:
     """Convert a node's filesystem into a mirror and bring the hierarchy in service on that node.
 
     The command is safe to repeat after an interruption.
     """
+    options = read_options(FirstReplicaOptions, arguments)
     client, lose_writes_of = AgentClient(options.socket), parse_node_list(options.lose_writes_of)
     mirror = client.mirror(options.tag)
     _, mounted_type = mismatched_filesystem(client.config().text, mirror, "") or ("", None)
@@ -38,7 +40,7 @@ def convert(options: Namespace) -> int:
     if dry_run_result is None or not dry_run_result.accepted:
         return _report(options, dry_run_result)
     _warn_about_peers(options, mirror)
-    if options.dry_run:
+    if arguments.dry_run:
         return _report(options, dry_run_result)
     if code := prepare_disks(client, options, mirror, keep_own=True):
         return code
@@ -50,14 +52,15 @@ def convert(options: Namespace) -> int:
     return activate_first_replica(client, options, lose_writes_of)
 
 
-def unconvert(options: Namespace) -> int:
+def unconvert(arguments: Namespace) -> int:
     """Turn a node's converted mirror disk back into a plain filesystem."""
+    options = read_options(FirstReplicaOptions, arguments)
     client = AgentClient(options.socket)
     body = {"node": options.node, "lose_writes_of": parse_node_list(options.lose_writes_of)}
-    return _report(options, _run_job(client, options, "unconvert", body, dry_run=options.dry_run))
+    return _report(options, _run_job(client, options, "unconvert", body, dry_run=arguments.dry_run))
 
 
-def _warn_about_peers(options: Namespace, mirror: MirrorReport) -> None:
+def _warn_about_peers(options: FirstReplicaOptions, mirror: MirrorReport) -> None:
     for node, replica in mirror.nodes.items():
         if node != options.node and replica.details is not None and replica.details.disk.state == "foreign":
             print_error(
@@ -68,7 +71,7 @@ def _warn_about_peers(options: Namespace, mirror: MirrorReport) -> None:
 
 
 def _run_job(
-    client: AgentClient, options: Namespace, verb: str, body: Mapping[str, object], *, dry_run: bool
+    client: AgentClient, options: FirstReplicaOptions, verb: str, body: Mapping[str, object], *, dry_run: bool
 ) -> AnswerReport | None:
     """Start a conversion job in the mirror kit and wait for its result. Return None on timeout."""
     response = client.ask_mirror(options.tag, verb, {**body, "dry_run": dry_run})
@@ -78,10 +81,10 @@ def _run_job(
     return None if result.timed_out else AnswerReport(accepted=result.reached, text=result.text)
 
 
-def _report(options: Namespace, result: AnswerReport | None) -> int:
+def _report(options: FirstReplicaOptions, result: AnswerReport | None) -> int:
     """Print a job's result, or that it timed out, and return the exit code."""
     if result is not None:
-        return print_mirror_response(options, result)
+        return print_mirror_response(options.tag, result, json=options.json)
     text = f"timed out waiting for {options.node} to report the result of the mirror conversion job"
     if options.json:
         print_json(AnswerReport(accepted=False, text=text))

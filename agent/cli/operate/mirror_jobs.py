@@ -2,18 +2,28 @@
 
 from __future__ import annotations
 
-from argparse import Namespace
+from dataclasses import dataclass
 
 from agent.api.analysis.goals import Observation
 from agent.api.client import AgentClient
+from agent.api.reports import AnswerReport
 from agent.api.reports.mirrors import MirrorReport
-from agent.cli.common.polling import Waiter, WaitResult
+from agent.cli.common.polling import Waiter, WaitOptions, WaitResult
+from agent.cli.ui.terminal import print_response
 
 POLL_INTERVAL_S = 0.3
 
 
+@dataclass(frozen=True, kw_only=True)
+class ReplicaOptions(WaitOptions):
+    """The options of a command that acts on one replica of a mirror."""
+
+    tag: str  # The mirror.
+    node: str  # The node of the replica.
+
+
 def await_job(
-    client: AgentClient, options: Namespace, *, node: str, verb: str, is_optional: bool = False
+    client: AgentClient, options: ReplicaOptions, *, node: str, verb: str, is_optional: bool = False
 ) -> WaitResult:
     """Wait until the job `verb` of the mirror `options.tag` has ended on `node`.
 
@@ -40,3 +50,9 @@ def await_job(
     waiter = Waiter.from_options(options, "run the same command again to resume", interval_s=POLL_INTERVAL_S)
     result, _ = waiter.until(lambda: client.mirror(options.tag), evaluate)
     return result
+
+
+def print_mirror_response(tag: str, response: AnswerReport, *, json: bool) -> int:
+    """Print the agent's response to a mirror command and return the exit code."""
+    hint = f"`kage mirror status {tag}` shows the current state"
+    return print_response(response, hint, json=json)

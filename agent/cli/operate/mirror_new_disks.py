@@ -10,15 +10,13 @@ Invariants:
 from __future__ import annotations
 
 import sys
-from argparse import Namespace
 from collections.abc import Collection, Mapping
 
 from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport
 from agent.api.reports.mirrors import MirrorReport
 from agent.cli import exits
-from agent.cli.operate.mirror import print_mirror_response
-from agent.cli.operate.mirror_jobs import await_job
+from agent.cli.operate.mirror_jobs import ReplicaOptions, await_job, print_mirror_response
 from agent.cli.ui.terminal import confirm_by_typing, print_error, print_line
 
 NEW_VOLUME_NOTE = (
@@ -37,7 +35,7 @@ def unrecognised_disks(mirror: MirrorReport) -> dict[str, str]:
 
 
 def erase_unrecognised(
-    client: AgentClient, options: Namespace, disks: Mapping[str, str], named: Collection[str] | None
+    client: AgentClient, options: ReplicaOptions, disks: Mapping[str, str], named: Collection[str] | None
 ) -> int:
     """Erase those of `disks` that the operator confirms. Return 0 to continue, or the exit code to stop with.
 
@@ -57,7 +55,7 @@ def erase_unrecognised(
     if options.node in disks and options.node not in confirmed:
         hint = f"If the data on these disks is not needed, add --erase-unrecognised {','.join(disks)}"
         refusal = AnswerReport(accepted=False, text=f"{_warning(disks)}\n{hint}")
-        return print_mirror_response(options, refusal)
+        return print_mirror_response(options.tag, refusal, json=options.json)
     for node, path in disks.items():
         if node not in confirmed:
             print_error(
@@ -67,7 +65,9 @@ def erase_unrecognised(
             )
         elif failure := _erase(client, options, node):
             return print_mirror_response(
-                options, AnswerReport(accepted=False, text=f"{path} on {node}: {failure}")
+                options.tag,
+                AnswerReport(accepted=False, text=f"{path} on {node}: {failure}"),
+                json=options.json,
             )
         elif not options.json:
             print_line(f"Erased {path} on {node}.")
@@ -79,7 +79,7 @@ def _warning(disks: Mapping[str, str]) -> str:
     return "\n".join(["these disks have unrecognised content and must be erased:", *lines, NEW_VOLUME_NOTE])
 
 
-def _erase(client: AgentClient, options: Namespace, node: str) -> str:
+def _erase(client: AgentClient, options: ReplicaOptions, node: str) -> str:
     """Erase one disk and wait for the result. Return the reason for a failure, or ""."""
     response = client.ask_mirror(options.tag, "wipe", {"node": node, "only_unrecognised": True})
     if not response.accepted:

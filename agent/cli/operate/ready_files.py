@@ -208,7 +208,7 @@ def _choose(
 
 def _accept(options: Namespace, client: AgentClient, hierarchy: HierarchyView) -> int:
     # These modules take 0.1 s to load.
-    from agent.cli.setup.config import apply_config_text  # noqa: PLC0415
+    from agent.cli.setup.config import apply_config_text, read_change_options  # noqa: PLC0415
     from agent.config.load import digest_of  # noqa: PLC0415
     from agent.config.toml.editor import ConfigEditError, TomlEditor  # noqa: PLC0415
 
@@ -226,8 +226,7 @@ def _accept(options: Namespace, client: AgentClient, hierarchy: HierarchyView) -
         differing = [file.difference.path for file in find_differences(client, hierarchy)[0]]
         for warning in describe_unmatched(added, differing):
             print_error(f"warning: {warning}", "`kage config edit` can remove the entry from `may_differ`")
-    defaults = {"dry_run": False, "timeout": None}
-    code = apply_config_text(Namespace(**defaults | vars(options)), text, digest_of(before))
+    code = apply_config_text(read_change_options(options), text, digest_of(before))
     if code == exits.OK and added and not options.json:
         print_line(f"Added {', '.join(added)} to `may_differ` of {name}. `kage config edit` can undo that.")
     return code

@@ -7,11 +7,9 @@ from __future__ import annotations
 
 import sys
 from argparse import Namespace
-from collections.abc import Callable, Sequence
-from dataclasses import replace
-from functools import partial
+from collections.abc import Callable
 
-from agent.api.analysis.goals import Goal, Observation, in_service_on, out_of_service
+from agent.api.analysis.goals import Goal, in_service_on, out_of_service
 from agent.api.analysis.lookup import (
     find_hierarchy,
     hierarchy_command,
@@ -26,14 +24,13 @@ from agent.api.reports import AnswerReport, HierarchyView, MoveReport, StatusRep
 from agent.api.reports.commands import SwitchoverReport
 from agent.cli import exits
 from agent.cli.common import bystanders
-from agent.cli.common.goal_steps import Step, start_steps
-from agent.cli.common.goals import await_hierarchy, recovered, resource_stopped
-from agent.cli.common.kills import KillReporter
-from agent.cli.common.move_drain import DrainReporter
+from agent.cli.common.arguments import read_options
+from agent.cli.common.goal_steps import Step, run_steps, start_steps
+from agent.cli.common.goals import recovered, resource_stopped
 from agent.cli.common.moves import MoveWatcher
-from agent.cli.common.polling import Waiter, WaitResult
+from agent.cli.common.polling import WaitOptions
 from agent.cli.operate import service_all
-from agent.cli.ui.terminal import describe_refusal, print_error, print_json, print_line
+from agent.cli.ui.terminal import print_error, print_json
 
 # The options of `kage start` that apply only to a whole hierarchy.
 _START_OPTIONS = ("node", "owner_is_off", "ignore_order", "use_local_config", "force")
@@ -77,7 +74,9 @@ def switch_over(options: Namespace) -> int:
         if eligible and not (isinstance(response, SwitchoverReport) and response.is_barred):
             hint += f"; to move it anyway, run: kage switchover {name} --node {eligible[0]}"
         return refuse(options, response.text, hint)
-    return run_steps(client, options, [Step(name, lambda: response, moves.arrival(name, node))])
+    return run_steps(
+        client, read_options(WaitOptions, options), [Step(name, lambda: response, moves.arrival(name, node))]
+    )
 
 
 def start(options: Namespace) -> int:
@@ -98,7 +97,11 @@ def start(options: Namespace) -> int:
         steps = start_steps(client, hierarchy, stopped)
         # All requests precede the first wait, so that the owner finishes without this command.
         responses = iter([step.send() for step in steps])
-        return run_steps(client, options, [step._replace(send=responses.__next__) for step in steps])
+        return run_steps(
+            client,
+            read_options(WaitOptions, options),
+            [step._replace(send=responses.__next__) for step in steps],
+        )
     return bring_in_service(options)
 
 
@@ -236,53 +239,4 @@ def await_result(client: AgentClient, options: Namespace, response: AnswerReport
 
     There is no wait if the command was refused or `--no-wait` was given.
     """
-    return run_steps(client, options, [Step(options.name, lambda: response, goal)])
-
-
-def run_steps(client: AgentClient, options: Namespace, steps: Sequence[Step]) -> int:
-    """Run the steps in order until one fails, print the outcome of the last one, and return the exit code."""
-    awaited = set[str]()
-
-    def evaluate(goal: Goal, hierarchy: HierarchyView) -> Observation:
-        awaited.add(hierarchy.name)
-        return goal(hierarchy)
-
-    kills = KillReporter(client, is_own=lambda event: event.hierarchy in awaited)
-    took_s = 0.0
-    pending = list(steps)
-    while True:
-        step = pending.pop(0)
-        response = step.send()
-        if response.accepted and not options.json:
-            print_line(response.text)
-        result = None
-        if response.accepted and not options.no_wait:
-            drain = DrainReporter(client, partial(evaluate, step.goal))
-            result = await_hierarchy(Waiter.from_options(options), client, step.name, drain.evaluate)
-            drain.report()
-            kills.report()
-            took_s += result.took_s
-            result = replace(result, took_s=took_s)
-        succeeded = response.accepted and (result is None or result.reached)
-        if not (succeeded and pending):
-            break
-    _print_outcome(response, result, kills, json=options.json)
-    if result is not None:
-        return result.exit_code
-    return exits.OK if succeeded else exits.REFUSED
-
-
-def _print_outcome(
-    response: AnswerReport, result: WaitResult | None, kills: KillReporter, *, json: bool
-) -> None:
-    """Print the end of a command. `result` is None if the command has not waited."""
-    if json:
-        unawaited = MoveReport(accepted=response.accepted, reached=None, text=response.text, took_ms=0)
-        print_json(kills.annotate(unawaited if result is None else result.to_report()))
-    elif not response.accepted:
-        print_error(describe_refusal(response), "`kage status` shows the current state")
-    elif result is not None and result.reached:
-        print_line(f"{result.text} (took {result.took_s:.1f} s)")
-    elif result is not None:
-        print_error(result.text, "`kage events` shows what happened; `kage status` shows the current state")
-    kills.print_last_line(json=json)
+    return run_steps(client, read_options(WaitOptions, options), [Step(options.name, lambda: response, goal)])

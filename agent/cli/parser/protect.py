@@ -14,7 +14,7 @@ from agent.cli.parser.snapshots import add_schedule_options
 def _protect(commands: CommandGroup) -> None:
     parser = commands.add(
         "protect",
-        "guided.protect.command:protect",
+        "procedures.protect:protect",
         "make an application on this node highly available",
     )
     parser.add_argument(

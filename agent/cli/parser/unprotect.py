@@ -11,7 +11,7 @@ from agent.cli.parser.guided import add_plan_options
 def _unprotect(commands: CommandGroup) -> None:
     parser = commands.add(
         "unprotect",
-        "guided.unprotect.command:unprotect",
+        "procedures.unprotect:unprotect",
         "return a service to systemd on the node that runs it, with its current data",
     )
     parser.add_argument("name", metavar="NAME", help="the name of the service's hierarchy")
@@ -19,10 +19,10 @@ def _unprotect(commands: CommandGroup) -> None:
 
 
 def _cluster(commands: CommandGroup) -> None:
-    group = commands.add("cluster", "guided.unprotect.command:destroy", "remove the cluster from its hosts")
+    group = commands.add("cluster", "procedures.unprotect:destroy", "remove the cluster from its hosts")
     parser = commands.add_actions(group).add(
         "destroy",
-        "guided.unprotect.command:destroy",
+        "procedures.unprotect:destroy",
         "return every service to systemd, and remove the cluster from its hosts; no data is deleted",
     )
     parser.add_argument(
@@ -30,7 +30,6 @@ def _cluster(commands: CommandGroup) -> None:
         action="store_true",
         help="remove the cluster only from this host, which was unreachable or is no longer a member",
     )
-    parser.set_defaults(start=None)  # `units.uses_systemd` reads this.
     _add_options(parser)
 
 

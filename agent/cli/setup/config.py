@@ -7,8 +7,9 @@ import re
 import sys
 import time
 from argparse import Namespace
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
@@ -20,20 +21,33 @@ from agent.api.errors import AgentTimeoutError, ApiError, Unreachable
 from agent.api.reports import ChangeReport, ConfigReport, VersionView
 from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.cli import exits
+from agent.cli.common.arguments import read_options
+from agent.cli.common.config_changes import FOLLOW_HINT, POLL_INTERVAL_S, follow_change
 from agent.cli.common.kills import KillReporter
-from agent.cli.common.polling import NO_RESPONSE, Waiter
+from agent.cli.common.polling import Waiter, WaitOptions
 from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line, print_response
 from agent.system.data_overrides import DATA_OVERRIDES, DETACH_DATA
 from agent.system.text import sanitize
 
-POLL_INTERVAL_S = 0.5
 _HISTORY_HINT = "`kage config history` and `kage status` show which configuration is active"
-_FOLLOW_HINT = "`kage config wait` follows the change"
 
 # Matches the comment header that `kage config show` prints. The header is part of the configuration if that
 # output was installed as the file, so `show` strips old headers before it adds a new one.
 _HEADING_LINE = r"# .*, digest [0-9a-f]+, loaded .*\n"
 _HEADING = re.compile(rf"\A(?:{_HEADING_LINE}(?:# note: .*\n)*)+")
+
+
+@dataclass(frozen=True, kw_only=True)
+class ChangeOptions:
+    """How a command submits a configuration change and waits for it."""
+
+    socket: Path
+    json: bool
+    dry_run: bool = False
+    timeout: int | None = None  # In milliseconds. With None, the agent derives it from the configuration.
+    overwrite: bool = False  # Discard a version or a file edit that only another node has.
+    force: bool = False  # Apply the change even if the cluster loses its quorum.
+    allow: Sequence[str] = ()  # The given options of `DATA_OVERRIDES`.
 
 
 def show(options: Namespace) -> int:
@@ -54,6 +68,11 @@ def read_overrides(options: Namespace) -> list[str]:
     return [name for name in DATA_OVERRIDES if getattr(options, name.replace("-", "_"), False)]
 
 
+def read_change_options(options: Namespace) -> ChangeOptions:
+    """Return the options for a configuration change that a command line has."""
+    return read_options(ChangeOptions, options, allow=read_overrides(options))
+
+
 def reload(options: Namespace) -> int:
     """Run `kage config reload`: make the local agent reload its file, and print all errors if it refuses."""
     hint = "the file was not loaded; the agent keeps its active configuration"
@@ -61,62 +80,31 @@ def reload(options: Namespace) -> int:
     if options.dry_run:
         response = AgentClient(options.socket, APPLIED_WITHIN_S + 5).preview_config(allow=allow)
         return print_response(response, hint, json=options.json, refusal_prefix="")
-    return _finish(options, AgentClient(options.socket).reload_config(allow=allow), hint)
+    return _finish(read_change_options(options), AgentClient(options.socket).reload_config(allow=allow), hint)
 
 
 def wait(options: Namespace) -> int:
     """Run `kage config wait`: follow a configuration change until it is applied or rejected."""
-    return _finish(options, AgentClient(options.socket).config_change(options.change), _HISTORY_HINT)
+    return _finish(
+        read_change_options(options), AgentClient(options.socket).config_change(options.change), _HISTORY_HINT
+    )
 
 
-def _finish(options: Namespace, report: ChangeReport, hint: str, elapsed_s: float = 0.0) -> int:
+def _finish(options: ChangeOptions, report: ChangeReport, hint: str, elapsed_s: float = 0.0) -> int:
     """Follow a change while it is pending, print its result, and return the exit code.
 
     `elapsed_s` is the part of the timeout that the first request has used.
     """
     kills = KillReporter(AgentClient(options.socket), elapsed_s)
     if report.outcome == "pending":
-        report = follow_change(options, report, time.monotonic() - elapsed_s)
+        started_at = time.monotonic() - elapsed_s
+        report = follow_change(
+            options.socket, report, started_at, timeout_ms=options.timeout, json=options.json
+        )
     kills.report()
     code = print_response(report, hint, json=options.json, refusal_prefix="")
     kills.print_last_line(json=options.json)
     return exits.TIMED_OUT if report.outcome == "pending" else code
-
-
-def follow_change(options: Namespace, first: ChangeReport, started_at: float) -> ChangeReport:
-    """Poll a pending change until it ends, needs an operator or times out, and return the last report.
-
-    Without `--timeout`, the agent derives the timeout from the configuration.
-    """
-    client, report, change = AgentClient(options.socket), first, first.change
-    used_s, is_derived = time.monotonic() - started_at, options.timeout is None
-
-    def evaluate(latest: ChangeReport) -> Observation:
-        nonlocal report, change
-        report, change = latest, change or latest.change  # A change has no id during its first phase.
-        states = ", ".join(f"{node}: {state}" for node, state in report.nodes.items())
-        return Observation(
-            reached=report.outcome != "pending" or (is_derived and not report.timeout_ms),
-            text=f"waiting for the change ({states})" if states else "waiting for the change",
-            allowed_s=report.timeout_ms / 1_000 - used_s if is_derived else 0.0,
-        )
-
-    timeout_s = (first.timeout_ms if is_derived else options.timeout) / 1_000 - used_s
-    hint = f"`kage config wait {change}` follows the change" if change else _FOLLOW_HINT
-    waiter = Waiter(
-        timeout_s=timeout_s, interval_s=POLL_INTERVAL_S, shows_progress=not options.json, interrupt_hint=hint
-    )
-    if timeout_s > 0 and first.outcome == "pending":
-        with suppress(*NO_RESPONSE):  # The change stays pending if this node's agent is still restarting.
-            waiter.until(lambda: client.config_change(change or "latest"), evaluate)
-    if report.outcome == "rejected":
-        return report
-    # A restarted agent no longer has the warnings and notes of the first response.
-    lines = report.text.splitlines()
-    notes = [line for line in first.notes or () if line not in lines]
-    return msgspec.structs.replace(
-        report, text="\n".join([*lines, *notes]), notes=[*(report.notes or ()), *notes]
-    )
 
 
 def apply(options: Namespace) -> int:
@@ -134,7 +122,9 @@ def apply(options: Namespace) -> int:
     if options.file and _HEADING.match(text):
         exported, text = text, _without_header(text, AgentClient(options.socket).config())
         header_lines = exported.count("\n") - text.count("\n")
-    return apply_config_text(options, text, base_digest, name=str(file), line_offset=header_lines)
+    return apply_config_text(
+        read_change_options(options), text, base_digest, name=str(file), line_offset=header_lines
+    )
 
 
 def _without_header(exported: str, active: ConfigReport) -> str:
@@ -169,7 +159,7 @@ def rollback(options: Namespace) -> int:
         _await_commit(client, options)
     if DETACH_DATA not in read_overrides(options) and _report_deleted_services(client, version):
         return exits.REFUSED
-    return apply_config_text(options, version.text, name=f"version {version.number}")
+    return apply_config_text(read_change_options(options), version.text, name=f"version {version.number}")
 
 
 def _report_deleted_services(client: AgentClient, version: VersionView) -> bool:
@@ -200,7 +190,9 @@ def _await_commit(client: AgentClient, options: Namespace) -> None:
             reached=report.outcome != "pending" or not is_busy, text="waiting for the earlier change"
         )
 
-    waiter = Waiter.from_options(options, "the rollback has not begun", interval_s=POLL_INTERVAL_S)
+    waiter = Waiter.from_options(
+        read_options(WaitOptions, options), "the rollback has not begun", interval_s=POLL_INTERVAL_S
+    )
     with suppress(ApiError):  # There has been no change.
         waiter.until(lambda: client.config_change("latest"), evaluate)
 
@@ -218,7 +210,7 @@ def _find_version(options: Namespace, number: int) -> VersionView | None:
 
 
 def apply_config_text(
-    options: Namespace, text: str, base_digest: str = "", name: str = "", *, line_offset: int = 0
+    options: ChangeOptions, text: str, base_digest: str = "", name: str = "", *, line_offset: int = 0
 ) -> int:
     """Apply the configuration `text` on every reachable node, print the result, and return the exit code.
 
@@ -229,7 +221,7 @@ def apply_config_text(
     client, started_at = AgentClient(options.socket, APPLIED_WITHIN_S + 5), time.monotonic()
     if options.dry_run and not options.json:
         print_diff(client.config().text, text, "active", "new")
-    interrupt_hint = "" if options.dry_run else _FOLLOW_HINT
+    interrupt_hint = "" if options.dry_run else FOLLOW_HINT
     with ProgressLine(enabled=not options.json, interrupt_hint=interrupt_hint) as progress:
         progress.update("validating the configuration on every node")
         report = client.apply_config(
@@ -237,10 +229,10 @@ def apply_config_text(
             dry_run=options.dry_run,
             instead_of=base_digest,
             name=name,
-            overwrite=getattr(options, "overwrite", False),
-            lose_quorum=getattr(options, "force", False),
-            timeout_ms=getattr(options, "timeout", None),
-            allow=read_overrides(options),
+            overwrite=options.overwrite,
+            lose_quorum=options.force,
+            timeout_ms=options.timeout,
+            allow=list(options.allow),
         )
     if report.outcome == "rejected":
         report = msgspec.structs.replace(report, text=_unmask(client, report.text, text, name))
@@ -351,7 +343,7 @@ def _change_nodes(options: Namespace, change: Callable[[list[str]], list[str]]) 
         return exits.OK
     try:
         text = with_node_overrides(with_nodes(config.text, hierarchy.name, after), options.node, settings)
-        return apply_config_text(options, text, digest_of(config.text), "the change")
+        return apply_config_text(read_change_options(options), text, digest_of(config.text), "the change")
     except ConfigEditError as error:
         print_error(str(error))
         return exits.REFUSED

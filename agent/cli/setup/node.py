@@ -11,7 +11,7 @@ from agent.api.client import AgentClient
 from agent.api.reports import StatusReport
 from agent.cli import exits
 from agent.cli.setup import workers
-from agent.cli.setup.config import apply_config_text
+from agent.cli.setup.config import apply_config_text, read_change_options
 from agent.cli.ui.terminal import print_error, print_line
 
 ConfigEdit = Callable[[str, str, Mapping[str, str]], str]
@@ -73,7 +73,7 @@ def _change_membership(
             run = workers.add if is_new else workers.remove if is_removal else workers.replace
             return run(options, text)
         new_text = with_node_overrides(change(text, node, addresses), node, settings)
-        code = apply_config_text(options, new_text, digest_of(text))
+        code = apply_config_text(read_change_options(options), new_text, digest_of(text))
     except ConfigEditError as error:
         print_error(str(error))
         return exits.REFUSED

@@ -9,7 +9,8 @@ from agent.api.analysis.goals import Observation
 from agent.api.client import AgentClient
 from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.cli import exits
-from agent.cli.common.polling import NO_RESPONSE, Waiter
+from agent.cli.common.arguments import read_options
+from agent.cli.common.polling import NO_RESPONSE, Waiter, WaitOptions
 from agent.cli.ui.terminal import confirm_by_typing, print_error, print_line, print_response
 from agent.system.text import sanitize
 
@@ -62,7 +63,9 @@ def _confirm(risk: str, nodes: list[str], *, yes: bool) -> int:
 
 def _wait_for_restart(client: AgentClient, old_digest: str, options: Namespace) -> bool:
     """Wait until the local agent runs with another configuration. Return False on timeout."""
-    waiter = Waiter.from_options(options, "`kage status` shows the result", interval_s=POLL_INTERVAL_S)
+    waiter = Waiter.from_options(
+        read_options(WaitOptions, options), "`kage status` shows the result", interval_s=POLL_INTERVAL_S
+    )
     text = "waiting for the agent to restart with the new voters"
     try:
         result, _ = waiter.until(

@@ -20,10 +20,11 @@ from agent.api.client import AgentClient
 from agent.api.reports import ChangeReport
 from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.cli import exits
+from agent.cli.common.config_changes import follow_change
 from agent.cli.common.drain import describe_pending_instances
 from agent.cli.common.polling import Waiter, pending
 from agent.cli.common.workers import pools_of, worker_view
-from agent.cli.setup.config import apply_config_text, follow_change, print_diff
+from agent.cli.setup.config import apply_config_text, print_diff, read_change_options
 from agent.cli.ui.pool_warnings import fetch_managed_pools
 from agent.cli.ui.terminal import print_error, print_line, print_response
 
@@ -127,7 +128,7 @@ def _apply(options: Namespace, active: str, steps: Sequence[_Step], *, drains: b
     previous = [active, *(step.text for step in steps)]
     steps = [step for step, before in zip(steps, previous, strict=False) if step.text != before]
     if not steps:
-        return apply_config_text(options, active, digest_of(active))
+        return apply_config_text(read_change_options(options), active, digest_of(active))
     _validate(options, steps)
     if options.dry_run:
         return _preview(options, active, steps, drains=drains)
@@ -196,7 +197,9 @@ def _submit(options: Namespace, active: str, step: _Step, *, dry_run: bool = Fal
         lose_quorum=options.force,
         timeout_ms=options.timeout,
     )
-    return follow_change(options, report, started_at) if report.outcome == "pending" else report
+    if report.outcome != "pending":
+        return report
+    return follow_change(options.socket, report, started_at, timeout_ms=options.timeout, json=options.json)
 
 
 def _describe_remaining(steps: Sequence[_Step]) -> str:

@@ -7,17 +7,15 @@ from argparse import Namespace
 from collections.abc import Sequence
 
 from agent.api.client import AgentClient
-from agent.api.reports import TimelineReport, TimelineStep
+from agent.api.reports import TimelineReport
 from agent.cli import exits
 from agent.cli.common.history_options import filter_from_options, warn_about_gaps
+from agent.cli.ui.bar_chart import bar_chart
 from agent.cli.ui.language import language
 from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
 from agent.cli.ui.terminal import print_json
 from agent.core.phrases import message
 from agent.i18n import texts
-
-MAX_NAME_WIDTH = 30
-MIN_CHART_WIDTH = 10
 
 
 def show_timelines(options: Namespace) -> int:
@@ -72,25 +70,3 @@ def _heading(timeline: TimelineReport) -> list[Row]:
         lines.append(Row((Cell(reason),), indent=2))
     kills = (catalogue.render(message("planned-kill", tag=tag)) for tag in timeline.killed)
     return [*lines, *(Row((Cell(text, "red"),), indent=2) for text in kills)]
-
-
-def bar_chart(steps: Sequence[TimelineStep], total_ms: int, *, width: int, bar: str) -> Grid:
-    """Render timeline steps as a Gantt chart that fits `width` columns, drawn with the character `bar`."""
-    name_width = min(MAX_NAME_WIDTH, max((len(step.name) for step in steps), default=0))
-    chart_width = max(MIN_CHART_WIDTH, width - name_width - len("100000 ms timed-out") - 8)
-    span_ms = max([total_ms, 1, *(step.start_ms + step.length_ms for step in steps)])
-    return Grid([_row(step, chart_width, span_ms, bar) for step in steps], indent=2)
-
-
-def _row(step: TimelineStep, chart_width: int, span_ms: int, bar: str) -> tuple[Cell, ...]:
-    # In a plan, a step that is already running has begun before the chart.
-    start = min(chart_width - 1, max(0, step.start_ms) * chart_width // span_ms)
-    length = min(chart_width - start, max(1, round(step.length_ms * chart_width / span_ms)))
-    succeeded = step.outcome == "ok"
-    chart = (" " * start + bar * length).ljust(chart_width)
-    duration = f"{step.length_ms:>6} ms" + ("" if succeeded else f" {step.outcome}")
-    return (
-        Cell(step.name),
-        Cell(chart, "cyan" if succeeded else "red"),
-        Cell(duration, "" if succeeded else "red"),
-    )

@@ -230,18 +230,6 @@ def nodes_page(report: StatusReport, *, terminal: bool, pools: Sequence[PoolShow
     return [*tables, Row((Cell(_heartbeat_summary(report), "dim"),))]
 
 
-def describe_actions(hierarchy: HierarchyView) -> str:
-    """Describe the running resource actions, such as "db-02: restoring… cyde_5_0", or return ""."""
-    if hierarchy.move is not None and hierarchy.move.draining:  # The first remove action is only waiting.
-        return f"{hierarchy.owner}: draining… serving clients until slow requests finish"
-    return ", ".join(
-        f"{node}: {ACTION_LABELS[state.action]} {resource.tag}{state.progress and f' ({state.progress})'}"
-        for resource in reversed(hierarchy.resources)
-        for node, state in resource.nodes.items()
-        if state.action in ACTION_LABELS
-    )
-
-
 def _header(report: StatusReport) -> Row:
     at = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(report.time))
     facts = f"seen from {report.node} at {at}, quorum {report.quorum}"

@@ -179,7 +179,7 @@ def test_agent_is_durably_disabled_before_its_configuration_moves(scene, monkeyp
 
     durable = []
     monkeypatch.setattr(system, "run", run)
-    monkeypatch.setattr(units, "uses_systemd", lambda _: True)
+    monkeypatch.setattr(units, "fits_units", lambda *_: True)
     monkeypatch.setattr(units, "systemctl", lambda *arguments: scene.log.append(" ".join(arguments)))
     monkeypatch.setattr(archive, "UNITS", guard.UNITS)
     scene.config = Mock(side_effect=Unreachable("the agent is not running"))

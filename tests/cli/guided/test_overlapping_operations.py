@@ -12,7 +12,7 @@ import pytest
 from agent.cli.guided import steps
 from agent.cli.guided.outage import REPETITION_VARIABLE
 from agent.cli.guided.protect import growth
-from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.protect.cluster import BaseCluster
 from agent.cli.guided.protect.growth import Growth
 from agent.cli.guided.protect.migration import Migration
 from agent.cli.guided.protect.procedure import Procedure
@@ -33,7 +33,7 @@ pytestmark = pytest.mark.timeout(600)
 
 LAST_PASS = (TreeCopy, "copy_idle")
 COPY = [(TreeCopy, "copy_live"), LAST_PASS]
-HANDOVER = [*COPY, (Withdrawal, "_stop"), (Cluster, "change"), (Planner, "_start"), (Planner, "_enable")]
+HANDOVER = [*COPY, (Withdrawal, "_stop"), (BaseCluster, "change"), (Planner, "_start"), (Planner, "_enable")]
 # Each phase is named after the function with which it begins.
 PHASES = {
     "protect": [
@@ -41,13 +41,13 @@ PHASES = {
         *COPY,
         (Migration, "_mount"),
         (Procedure, "_commit"),
-        (Cluster, "await_in_service"),
+        (BaseCluster, "await_in_service"),
     ],
     "add-directory": [
         *COPY,
         (Growth, "_stop_units"),
         (Migration, "_mount"),
-        (Cluster, "change"),
+        (BaseCluster, "change"),
         (Growth, "_end_downtime"),
     ],
     "unprotect": HANDOVER,
@@ -302,7 +302,7 @@ def test_commit_waits_for_a_concurrent_change_of_another_hierarchy(app):
     async def scenario(cluster):
         await prepare(app, cluster, "add-directory")
         web = '\n[hierarchy.web]\nnodes = ["b"]\n' + resource_toml("web", "httpd")
-        task = await app.run_until(app.command("add-directory"), Cluster, "_require_planned")
+        task = await app.run_until(app.command("add-directory"), BaseCluster, "_require_planned")
         await app.must("b", edit(app, lambda text: text + web))
         app.is_paused = False
         assert (await task).code == 0

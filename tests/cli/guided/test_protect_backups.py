@@ -11,9 +11,9 @@ from agent.api.reports.mirrors import DiskDetails, MirrorDetails, MirrorOnNode
 from agent.cli.guided.protect import backups, tables
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.steps import StepError
-from agent.cli.parser import build_parser
 from tests.aws_server import REGION, Rule
 from tests.aws_server.fixtures import aws_process, aws_server, only_loopback
+from tests.cli.guided.protect_options import parse_protect
 from tests.cli.operate.snapshot_config import CONFIG, LINK
 
 pytestmark = pytest.mark.slow
@@ -25,7 +25,7 @@ VOLUMES = {"first": f"{LINK}vol{'a' * 17}", "second": f"{LINK}vol{'b' * 17}"}
 
 class LocalCluster(Cluster):
     def __init__(self, *options, text=None):
-        self.options = build_parser().parse_args(["protect", "app", *options])
+        self.options = parse_protect("app", *options)
         self.text = text or CONFIG.format(region=REGION, **VOLUMES)
         self.client = Mock(mirrors=list)
 

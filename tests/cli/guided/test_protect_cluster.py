@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from argparse import Namespace
 from types import SimpleNamespace
 from unittest.mock import Mock, patch
 
@@ -13,6 +12,7 @@ from agent.cli import exits
 from agent.cli.common.polling import WaitResult
 from agent.cli.guided.protect import cluster
 from agent.cli.guided.steps import StepError
+from tests.cli.guided.protect_options import parse_protect
 from tests.cli.guided.test_protect_procedure import APPLIED, CONFIG, PENDING, REJECTED, STATELESS, site
 
 __all__ = ["site"]
@@ -37,7 +37,7 @@ def rejection(report, fixable=(), witness="alive"):
     client.apply_config.return_value = report
     try:
         with patch.object(cluster, "AgentClient", return_value=client):
-            cluster.Cluster(Namespace(socket=None)).validate("", fixable=fixable)
+            cluster.Cluster(parse_protect("app")).validate("", fixable=fixable)
     except StepError as error:
         return error
     return None
@@ -105,7 +105,7 @@ def test_service_is_protected_only_if_its_standbys_and_the_arbiter_are_available
 )
 def test_change_that_is_not_active_raises_and_is_submitted_once(site, monkeypatch, first, last, error, code):
     monkeypatch.setattr(site.agents, "apply_config", submit := Mock(return_value=first))
-    monkeypatch.setattr(cluster, "follow_change", lambda *_: last)
+    monkeypatch.setattr(cluster, "follow_change", lambda *_, **__: last)
     target = cluster.Cluster(site.parse(STATELESS))
     with pytest.raises(StepError, match=last.text) as raised:
         target.add("# An addition.\n")
@@ -115,7 +115,7 @@ def test_change_that_is_not_active_raises_and_is_submitted_once(site, monkeypatc
 
 def test_pending_change_succeeds_once_it_is_applied(site, monkeypatch):
     site.agents.outcomes = {("addition", False): PENDING}
-    monkeypatch.setattr(cluster, "follow_change", lambda *_: APPLIED)
+    monkeypatch.setattr(cluster, "follow_change", lambda *_, **__: APPLIED)
     target = cluster.Cluster(site.parse(STATELESS))
     target.add("# An addition.\n")
     assert "addition" in target.text

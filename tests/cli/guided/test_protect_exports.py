@@ -18,6 +18,7 @@ from agent.cli.parser import build_parser
 from agent.config.load import parse
 from agent.services.hosts.messages import HostReport, UnitState
 from recovery_kits.registry import kits
+from tests.cli.guided.protect_options import parse_protect
 
 TEXT = """[cluster]
 name = "shop"
@@ -74,7 +75,7 @@ class TextCluster(Cluster):
 
     def plan(self, *values):
         words = (f"--export={self.root}/{value}" for value in values)
-        self.options = build_parser().parse_args(["protect", "app", *words])
+        self.options = parse_protect("app", *words)
         planned = exports.Exports(self, Application(name="app"))
         planned.verify(NODES)
         return planned.steps(NODES)[0]
@@ -246,14 +247,14 @@ def test_unprotect_refuses_to_activate_other_exports_of_the_host(cluster, tmp_pa
 
 @pytest.mark.parametrize(("path", "problem"), [("third", "no comm path named"), ("second", "a new mirror")])
 def test_mirror_path_must_exist_and_cannot_change_a_mirror(cluster, path, problem):
-    cluster.options = build_parser().parse_args(["protect", "app", "--mirror-path", path])
+    cluster.options = parse_protect("app", "--mirror-path", path)
     with pytest.raises(StepError, match=problem):
         storage.require_comm_path(cluster, "app", adds_mirror=True)
 
 
 @pytest.mark.parametrize("options", [[], ["--mirror-path", "second"]])
 def test_new_mirror_uses_a_comm_path_only_on_request(cluster, options):
-    cluster.options = build_parser().parse_args(["protect", "new", "--mirror", "/dev/b", *options])
+    cluster.options = parse_protect("new", "--mirror", "/dev/b", *options)
     cluster.nodes = NODES
     storage.require_comm_path(cluster, "new", adds_mirror=True)
     assert ('comm_path = "second"' in storage.Storage(cluster, "new").tables) == bool(options)

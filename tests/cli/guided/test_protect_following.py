@@ -11,6 +11,7 @@ from agent.cli.guided.protect import following, tables
 from agent.cli.parser import parse_arguments
 from agent.services.hosts import guided_runs
 from agent.services.hosts.messages import Protect
+from tests.cli.guided.protect_options import parse_protect
 
 LIVE = "/etc/letsencrypt/live/shop/**"
 
@@ -19,7 +20,7 @@ class FakeCluster:
     def __init__(self, folder, arguments):
         (folder / "key").write_text("-----BEGIN PRIVATE KEY-----")
         (folder / "password").write_text("secret")
-        self.options = parse_arguments(["protect", "app", *arguments])
+        self.options = parse_protect("app", *arguments)
         self.text = f'[hierarchy.app]\nuses = ["{LIVE}", "{folder}/key", "{folder}/password"]\n'
 
     def hierarchy(self, name):

@@ -89,7 +89,7 @@ class Host(Cluster):
         )
         move = Migration(self, load_journal(self, "app") or new, widens=False)
         try:
-            move.run(lambda _: None)
+            move.run(self.outage, lambda _: None)
         except StepError:
             move.undo()
 

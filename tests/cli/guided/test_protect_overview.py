@@ -13,8 +13,9 @@ from pathlib import Path
 import pytest
 
 from agent.cli import exits
-from agent.cli.guided.protect import command, overview
+from agent.cli.guided.protect import overview
 from agent.cli.guided.steps import Step
+from agent.cli.procedures import protect as handler
 from agent.cli.ui.sentences import Paragraph, Sentence, to_line
 from agent.core.phrases import message
 from agent.i18n import texts
@@ -30,7 +31,7 @@ TOML = "[hierarchy.app.resource."
 def answer(site, monkeypatch, capsys, typed, words=MIRRORED):
     """Run a command with `typed` as its input, and return its exit code, its output and its questions."""
     monkeypatch.setattr(sys, "stdin", io.StringIO(typed))
-    return command.protect(site.parse(words)), *capsys.readouterr()
+    return handler.protect(site.parse(words)), *capsys.readouterr()
 
 
 def rows(output):

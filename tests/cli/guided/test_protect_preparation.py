@@ -17,7 +17,6 @@ from agent.cli.guided.protect.application import Application, Directory, Unit
 from agent.cli.guided.protect.cluster import Plan
 from agent.cli.guided.protect.preparation import Preparation
 from agent.cli.guided.steps import UNFINISHED
-from agent.cli.parser import parse_arguments
 from agent.runtime.comparison.differences import _mismatch
 from agent.runtime.comparison.needs import Fingerprint
 from agent.runtime.comparison.scope import Scope
@@ -28,6 +27,7 @@ from agent.services.config_files.follow.messages import Preview
 from agent.services.config_files.follow.preview import SettingsPreview
 from agent.services.config_files.messages import Change, Difference, FileReport
 from agent.services.hosts.messages import UnitState
+from tests.cli.guided.protect_options import parse_protect
 
 UNIT = "shop-server.service"
 OWNERS_ADDRESS = "192.0.2.1"
@@ -70,7 +70,7 @@ class Pair:
 
     def plan(self, *arguments, is_restarted=True, is_new=True):
         """Plan the preparation, and return the notes before the question."""
-        self.options = parse_arguments(["protect", "shop", f"--state-dir={self.folder}", *arguments])
+        self.options = parse_protect("shop", f"--state-dir={self.folder}", *arguments)
         unit = Unit(name=UNIT, tag="shop", depends_on=[], state=UnitState(running=True), guarded=True)
         directory = Directory(path=str(self.folder / "data"), copy="", tag="files")
         application = Application(

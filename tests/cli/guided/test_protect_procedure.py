@@ -39,12 +39,13 @@ from agent.cli.guided.protect import (
     trial,
     writers,
 )
-from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.protect.cluster import BaseCluster
 from agent.cli.guided.protect.preparation import Preparation
 from agent.cli.guided.protect.tree_copy import TreeCopy
 from agent.cli.guided.steps import StepError
-from agent.cli.operate import mirror_destructive
+from agent.cli.operate import mirror_creation
 from agent.cli.parser import build_parser
+from agent.cli.procedures import protect as handler
 from agent.cli.setup import config
 from agent.services.hosts import directories, mirror_setup, system
 from agent.services.hosts.messages import (
@@ -267,7 +268,7 @@ class Site:
             code = recover.recover(self.parse(words))
         else:
             self._monkeypatch.setattr(steps, "_confirm", lambda *_: at_prompt())
-            code = command.protect(self.parse(words + " --yes" * (at_prompt is None)))
+            code = handler.protect(self.parse(words + " --yes" * (at_prompt is None)))
         return code, "".join(self._capsys.readouterr())
 
     def succeed(self, words, **options):
@@ -368,9 +369,9 @@ class Site:
             patch(module, "AgentClient", lambda *_: self.agents)
         patch(cluster, "JOIN_TIMEOUT_S", 0)
         patch(cluster, "MoveWatcher", Mock())
-        patch(Cluster, "await_goal", lambda *_: None)
-        patch(Cluster, "trial", lambda _, keys: self._build_kit(keys))
-        patch(mirror_destructive, "create", self._create_mirror)
+        patch(BaseCluster, "await_goal", lambda *_: None)
+        patch(BaseCluster, "trial", lambda _, keys: self._build_kit(keys))
+        patch(mirror_creation, "create_mirror", self._create_mirror)
         patch(storage, "INSPECTION_TIMEOUT_S", 0)
         patch(storage, "describe_full_resync", AsyncMock(return_value=""))
         patch(command, "report_result", lambda _, plan: print(*plan.closing_notes, end="") or exits.OK)
@@ -561,7 +562,7 @@ def test_pending_commit_ends_the_command_and_is_not_rolled_back(site, words, sta
 
 @pytest.mark.parametrize("words", [STATELESS, MIRRORED])
 def test_failure_after_the_commit_does_not_start_the_standbys_own_instance(site, words):
-    site.before(Cluster, "await_in_service", raising(StepError("a resource has failed")))
+    site.before(BaseCluster, "await_in_service", raising(StepError("a resource has failed")))
     assert "The completed steps were kept" in site.fail(words)
     assert (site.running, site.agents.standby_requests) == ({UNIT}, [Prepare])
     assert "app-service" in site.resources
@@ -739,7 +740,7 @@ def test_failed_inspection_marks_the_data_field_only_if_a_directory_is_at_fault(
     moved = [application.Directory(path=path, copy="/mnt/app/files", tag="files") for path in paths]
     with pytest.raises(StepError) as raised:
         preflight.inspect_host(
-            Cluster(site.parse(STATELESS)), application.Application(name="app", directories=moved), "b"
+            BaseCluster(site.parse(STATELESS)), application.Application(name="app", directories=moved), "b"
         )
     assert raised.value.field == field
 

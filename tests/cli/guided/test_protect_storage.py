@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from argparse import Namespace
+import dataclasses
 from collections.abc import Callable
 from contextlib import nullcontext
 from types import SimpleNamespace
@@ -16,11 +16,13 @@ from agent.api.reports.mirrors import DiskDetails, MirrorDetails, MirrorOnNode
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.protect.storage import Storage
 from agent.cli.guided.steps import StepError
-from agent.cli.operate import mirror_destructive
+from agent.cli.operate import mirror_creation
+from agent.cli.operate.mirror_creation import CreationOptions
 from agent.cli.ui.sentences import to_lines
 from agent.services.hosts import mirror_setup
 from agent.services.hosts.messages import DiskState, HostError, HostReport, HostRequest, ListDisks
 from recovery_kits.linux import disks as linux_disks
+from tests.cli.guided.protect_options import parse_protect
 from tests.cli.guided.test_protect_procedure import MIRRORED, STATELESS, UNIT, site
 
 __all__ = ["site"]
@@ -33,7 +35,7 @@ class FakeCluster(Cluster):
     """Two nodes whose agents accept every change. The disk of db-01 is blank."""
 
     def __init__(self, standby_disk: DiskDetails, erase: str) -> None:
-        self.options = Namespace(mirror="/dev/b", erase_unrecognised=erase, json=False, mirror_path=None)
+        self.options = parse_protect("app", "--mirror=/dev/b", f"--erase-unrecognised={erase}")
         self.me, self.nodes, self.text = "db-01", ["db-01", "db-02"], CONFIG
         disks = zip(self.nodes, (BLANK, standby_disk), strict=True)
         nodes = {
@@ -51,10 +53,10 @@ class FakeCluster(Cluster):
 
 
 @pytest.fixture
-def created(monkeypatch: pytest.MonkeyPatch) -> list[Namespace]:
-    """Provide the arguments of each `kage mirror create`."""
-    calls = list[Namespace]()
-    monkeypatch.setattr(mirror_destructive, "create", calls.append)
+def created(monkeypatch: pytest.MonkeyPatch) -> list[CreationOptions]:
+    """Provide the options of each creation of a mirror."""
+    calls = list[CreationOptions]()
+    monkeypatch.setattr(mirror_creation, "create_mirror", calls.append)
     return calls
 
 
@@ -68,7 +70,7 @@ def created(monkeypatch: pytest.MonkeyPatch) -> list[Namespace]:
     ],
 )
 def test_unusable_standby_disk_withdraws_the_mirror(
-    created: list[Namespace], disk: DiskDetails, reason: str
+    created: list[CreationOptions], disk: DiskDetails, reason: str
 ) -> None:
     cluster = FakeCluster(disk, erase="db-01")
     with pytest.raises(StepError, match=reason):
@@ -77,7 +79,7 @@ def test_unusable_standby_disk_withdraws_the_mirror(
 
 
 def test_confirmed_unrecognised_disk_is_used_without_overwriting_anything_else(
-    created: list[Namespace],
+    created: list[CreationOptions],
 ) -> None:
     cluster = FakeCluster(DiskDetails(state="unrecognised"), erase="db-02")
     Storage(cluster, "db").step().apply()
@@ -119,11 +121,11 @@ def test_instance_store_is_refused_with_each_nodes_free_volumes_unless_allowed()
             disk=disk if node == "db-02" else replace(volume, size_bytes=100), free_disks=[volume]
         )
 
-    cluster.change_host, cluster.options.use_instance_store = respond, False
+    cluster.change_host = respond
     with pytest.raises(StepError, match="/dev/b on db-02 is an instance store volume") as raised:
         Storage(cluster, "db").require_usable_disk(1)
     assert raised.value.hint.endswith("db-01: /dev/vol (8 GiB, blank)\n    db-02: unknown")
-    cluster.options.use_instance_store = True
+    cluster.options = dataclasses.replace(cluster.options, use_instance_store=True)
     Storage(cluster, "db").require_usable_disk(1)
 
 
@@ -164,7 +166,6 @@ def test_plan_estimates_a_later_full_resync():
 def test_plan_names_the_unrecognised_content_that_it_erases(monkeypatch):
     monkeypatch.setattr("agent.cli.guided.protect.storage.describe_full_resync", AsyncMock(return_value=""))
     cluster = FakeCluster(BLANK, erase="db-02")
-    cluster.options.use_instance_store = False
     cluster.change_host = lambda node, _: HostReport(
         disk=DiskState(path="/dev/b", size_bytes=100, is_blank=node == "db-01")
     )
@@ -199,13 +200,13 @@ def test_existing_mirror_is_neither_checked_for_blank_disks_nor_created_again(si
 
 def test_mirror_is_created_if_its_in_sync_set_is_that_of_a_deleted_hierarchy(site):
     site.agents.in_sync = ["a", "b"]
-    site.kill(MIRRORED, mirror_destructive, "create")
+    site.kill(MIRRORED, mirror_creation, "create_mirror")
     site.succeed(MIRRORED)
     assert "create mirror" in site.events
 
 
 def test_creation_continues_if_only_this_node_has_a_replica(site):
-    site.kill(MIRRORED, mirror_destructive, "create")
+    site.kill(MIRRORED, mirror_creation, "create_mirror")
     site.agents.disks["a"] = DiskDetails(state="ok")
     site.succeed(MIRRORED)
     assert "create mirror" in site.events
@@ -219,7 +220,7 @@ def test_mirror_is_not_created_while_the_content_of_a_disk_is_unknown(site, disk
 
 
 def test_failed_creation_ends_the_command_before_any_unit_stops(site, monkeypatch):
-    monkeypatch.setattr(mirror_destructive, "create", lambda _: 1)
+    monkeypatch.setattr(mirror_creation, "create_mirror", lambda _: 1)
     assert "the mirror is not in service" in site.fail(MIRRORED)
     assert (site.running, site.agents.standby_requests) == ({UNIT}, [])
 
@@ -263,9 +264,11 @@ def test_resumed_command_may_name_another_disk_only_by_an_unstable_name(site, di
 )
 def test_repeated_command_may_name_the_volume_by_an_alias(disk, is_refused):
     cluster = FakeCluster(BLANK, erase="")
-    cluster.options.mirror = f"db-01=/dev/b,db-02={linux_disks.BY_ID}vol0a"
+    cluster.options = dataclasses.replace(
+        cluster.options, mirror=f"db-01=/dev/b,db-02={linux_disks.BY_ID}vol0a"
+    )
     cluster.text += Storage(cluster, "db").tables
-    cluster.options.mirror = f"db-01=/dev/b,db-02={disk}"
+    cluster.options = dataclasses.replace(cluster.options, mirror=f"db-01=/dev/b,db-02={disk}")
     with pytest.raises(StepError, match="already uses") if is_refused else nullcontext():
         assert Storage(cluster, "db").is_configured
 
@@ -274,9 +277,9 @@ def test_local_link_identifies_only_the_local_disk(tmp_path):
     (link := tmp_path / "data").symlink_to("/dev/b")
     cluster = FakeCluster(BLANK, erase="")
     cluster.text += Storage(cluster, "db").tables
-    cluster.options.mirror = f"db-01={link},db-02=/dev/b"
+    cluster.options = dataclasses.replace(cluster.options, mirror=f"db-01={link},db-02=/dev/b")
     assert Storage(cluster, "db").is_configured
-    cluster.options.mirror = str(link)
+    cluster.options = dataclasses.replace(cluster.options, mirror=str(link))
     with pytest.raises(StepError, match="already uses /dev/b on db-02"):
         Storage(cluster, "db")
 

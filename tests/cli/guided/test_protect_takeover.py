@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
-from argparse import Namespace
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
 from agent.api.reports import DrilledHierarchy, DrillReport, PlanWanted
+from agent.cli.guided.options import PlanOptions
 from agent.cli.guided.protect import coverage, takeover
 from agent.cli.guided.steps import StepError
 from agent.runtime.comparison import host_names
@@ -17,6 +18,7 @@ from agent.services.hosts import actions
 from agent.services.hosts.messages import HostReport, Inspect
 from agent.system.address_coverage import Coverage, Listener, UnitSockets
 from tests.api.example_reports import hierarchy, move_plan, status
+from tests.cli.guided.protect_options import parse_protect
 
 
 @pytest.fixture
@@ -26,7 +28,7 @@ def cluster(tmp_path, monkeypatch):
     monkeypatch.setattr(takeover, "find_ready_standby", lambda *_: ("db-02", []))
     mounts = [("groupware", "data", {"mount_point": str(tmp_path)})] * 2
     client = SimpleNamespace(status=status, host=lambda *_: SimpleNamespace(host_name="ip-10-0-2-5.internal"))
-    options = Namespace(json=False, yes=True)
+    options = parse_protect("groupware", "--yes")
     cluster = Mock(me="db-01", options=options, client=client, resources=lambda *_, **__: mounts)
     cluster.hierarchy.return_value = {}
     return cluster
@@ -115,7 +117,7 @@ def test_inspection_reports_host_name(cluster, tmp_path):
 def test_host_named_data_is_not_moved_without_interactive_confirmation(
     cluster, tmp_path, monkeypatch, is_json, is_terminal, answer
 ):
-    cluster.options.json = is_json
+    cluster.options = dataclasses.replace(cluster.options, json=is_json)
     create(tmp_path, "rabbit@ip-10-0-1-5/schema")
     fake_drill(monkeypatch, tmp_path, "moved")
     use_terminal(monkeypatch, answer, is_terminal)
@@ -126,7 +128,7 @@ def test_host_named_data_is_not_moved_without_interactive_confirmation(
 
 @pytest.mark.parametrize("reached", [True, False])
 def test_other_data_is_tested_unattended(cluster, tmp_path, monkeypatch, capsys, reached):
-    cluster.options.json = True
+    cluster.options = dataclasses.replace(cluster.options, json=True)
     fake_drill(monkeypatch, tmp_path, "moved", reached)
     assert takeover.run_test(cluster, "groupware") == (not reached)
     report = json.loads(capsys.readouterr().out)
@@ -164,7 +166,7 @@ def test_takeover_test_is_offered_only_to_operator_on_terminal(
     monkeypatch, yes, is_terminal, answer, expected
 ):
     use_terminal(monkeypatch, answer, is_terminal)
-    assert takeover.offer_test(Namespace(yes=yes, json=False)) is expected
+    assert takeover.offer_test(PlanOptions(dry_run=False, yes=yes, json=False)) is expected
 
 
 @pytest.mark.parametrize(
@@ -189,7 +191,7 @@ def test_takeover_test_fails_if_the_units_miss_the_address_after_either_move(
         unit = UnitSockets(unit="dhcp.service", listeners=listeners, is_starting=state == "starting")
         return HostReport(coverage=Coverage(address=request.address, units=[unit]))
 
-    cluster.options.vip = "10.1.0.10"
+    cluster.options = dataclasses.replace(cluster.options, vip="10.1.0.10")
     cluster.hierarchy.return_value = {"resource": {"dhcp": {"kit": "systemd", "unit": "dhcp.service"}}}
     cluster.change_host = list_sockets
     monkeypatch.setattr(coverage, "configured_addresses", lambda *_: ["10.1.0.10"])

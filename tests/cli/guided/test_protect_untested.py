@@ -16,9 +16,10 @@ from agent.api.reports import ReadyView, StandbyView
 from agent.api.reports.plans import ENDLESS_MS
 from agent.cli import exits
 from agent.cli.guided import recording
-from agent.cli.guided.protect import command, result, takeover
+from agent.cli.guided.protect import result, takeover
 from agent.cli.guided.protect.cluster import Plan
 from agent.cli.guided.steps import StepError, recording_failure
+from agent.cli.procedures import protect as handler
 from agent.cli.show.ready import ready_page
 from agent.services.hosts.run_records import load_record
 from agent.system.run_record import RECORD_VARIABLE
@@ -88,7 +89,7 @@ def test_endless_yes_moves_the_service_only_on_a_terminal(site, monkeypatch, opt
     monkeypatch.setattr("sys.stdin", stdin)
     monkeypatch.setattr(takeover, "estimate_switchover_ms", lambda *_: 0)
     monkeypatch.setattr(takeover, "run_test", run_test := Mock(return_value=exits.OK))
-    assert command.protect(site.parse(f"{STATELESS} --no-follow {options}")) == exits.OK
+    assert handler.protect(site.parse(f"{STATELESS} --no-follow {options}")) == exits.OK
     assert run_test.called == moves
 
 

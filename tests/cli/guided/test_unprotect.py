@@ -145,7 +145,7 @@ def test_rollback_deletes_the_handover_unless_the_next_attempt_needs_it(
     records.save_handover(tmp_path, handover)
     monkeypatch.setattr(Withdrawal, "_stop_without_units", Mock(side_effect=StepError("injected")))
     with pytest.raises(StepError, match="injected"):
-        Withdrawal(cluster, inventory, handover).run(Mock())
+        Withdrawal(cluster, inventory, handover, Path("cluster.toml")).run(Mock())
     assert (records.load_handover(tmp_path, "app") is None) == (nodes == "ab" and not is_held)
 
 
@@ -342,7 +342,7 @@ def test_lost_response_to_the_deletion_starts_the_service_or_reports_its_stop(
     cluster.client.config().text = records.without_hierarchy(text, RECEIPT) if is_deleted else text
     monkeypatch.setattr(Withdrawal, "_stop_without_units", Mock())
     with suppress(Unreachable):
-        Withdrawal(cluster, inventory, Handover(receipt=RECEIPT)).run(start)
+        Withdrawal(cluster, inventory, Handover(receipt=RECEIPT), Path("cluster.toml")).run(start)
     assert (start.called, "kage unprotect app" in capsys.readouterr().err) == (is_deleted, not is_deleted)
 
 
@@ -356,7 +356,7 @@ def test_bare_mount_point_is_absent_until_the_installation_or_the_rollback(
     (target / "job").touch()
     cluster.view.return_value = None
     handover = Handover(receipt=RECEIPT, directories=(staged,))
-    withdrawal = Withdrawal(cluster, Mock(binds={"files": directory}), handover)
+    withdrawal = Withdrawal(cluster, Mock(binds={"files": directory}), handover, Path("cluster.toml"))
     withdrawal._stop_resources(["files"])
     assert not target.exists()
     if fails:

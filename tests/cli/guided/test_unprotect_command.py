@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-from argparse import Namespace
 from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import cache
@@ -24,6 +23,7 @@ from agent.cli.guided.outage import Outage
 from agent.cli.guided.protect import cluster, writers
 from agent.cli.guided.steps import StepError
 from agent.cli.guided.unprotect import command, data, inventory, moved_database, records, service
+from agent.cli.guided.unprotect.options import DestroyOptions, UnprotectOptions
 from agent.cli.guided.unprotect.records import Directory, Handover
 from agent.config.load import parse
 from agent.services.hosts import system
@@ -103,13 +103,14 @@ class Scene:
         self.protect(nodes, **self.storage(), files=files, unit={**UNIT, "depends_on": ["files"]})
 
     def run(self, function, **choices):
-        defaults = {"dry_run": False, "yes": True, "json": False, "keep_address": False, "start": False}
+        defaults = {"dry_run": False, "yes": True, "json": False, "keep_address": False}
         paths = {
             "socket": self.folder / "agent.sock",
             "state_dir": self.state_dir,
             "config": self.config_file,
         }
-        code = function(Namespace(**defaults | paths | choices))
+        kind = DestroyOptions if function is command.destroy else UnprotectOptions
+        code = function(kind(**defaults | paths | choices))
         self.out, self.err = self.capsys.readouterr()
         return code
 

@@ -14,7 +14,7 @@ from msgspec import structs
 
 from agent.api.reports import ClientPathView, MaintenanceView, PlanReport, PlanWanted
 from agent.cli.common import polling
-from agent.cli.operate import drill, port_probe
+from agent.cli.operate import drill_runner, port_probe
 from agent.config.toml.host_port import HostPort
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import BringInService
@@ -132,8 +132,8 @@ def test_failed_drill_counts_outage_until_end_of_switchback(agent, kage, monkeyp
     path = ClientPathView(tag="ip-vip", address="10.1.0.10:80", node="db-01", state="failed", why="timed out")
     agent.statuses = [*([status()] * 4), status(structs.replace(ON_DB_02, client_paths=[path]))]
     outages = [20_000]
-    monkeypatch.setattr(drill, "_outage_ms", lambda *_: outages[-1])
-    monkeypatch.setattr(drill, "_switch_back", lambda *_: outages.append(23_000) or "")
+    monkeypatch.setattr(drill_runner, "_outage_ms", lambda *_: outages[-1])
+    monkeypatch.setattr(drill_runner, "_switch_back", lambda *_: outages.append(23_000) or "")
     assert kage("drill", "in-service", "groupware", "--back", "--yes") == 1
     (result,) = agent.drill_reports[0].hierarchies
     assert (result.reached, result.out_ms) == (False, 23_000)

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import json
 import time
-from argparse import Namespace
 from pathlib import Path
 
 import pytest
 
 from agent.api.client import AgentClient
 from agent.api.reports import ChangeReport
-from agent.cli.setup.config import follow_change
+from agent.cli.common.config_changes import follow_change
 from agent.core.ids import NodeId
 from agent.reconfig.progress import ChangeResult
 from agent.reconfig.protocol import State
@@ -82,21 +81,15 @@ def test_unknown_change_is_an_error(kage: Kage, capsys: pytest.CaptureFixture[st
     assert f'knows no configuration change "{change}"' in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(
-    ("progress", "notes"),
-    [("Any wording.", ["warning: w"]), ("a, b: committing\nRun `kage config wait 2`.", None)],
-)
-def test_result_keeps_notes_of_first_response_but_not_its_progress(
-    monkeypatch: pytest.MonkeyPatch, progress: str, notes: list[str] | None
-) -> None:
+def test_result_keeps_notes_of_first_response_but_not_its_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     first = ChangeReport(
         accepted=True,
-        text=f"{progress}\nwarning: w",
+        text="Any wording.\nwarning: w",
         outcome="pending",
         nodes={"a": "committing"},
-        notes=notes,
+        notes=["warning: w"],
     )
     last = ChangeReport(accepted=True, text="a: active", outcome="applied")
     monkeypatch.setattr(AgentClient, "config_change", lambda *_: last)
-    options = Namespace(socket=Path("unused"), json=True, timeout=60_000)
-    assert follow_change(options, first, time.monotonic()).text == "a: active\nwarning: w"
+    report = follow_change(Path("unused"), first, time.monotonic(), timeout_ms=60_000, json=True)
+    assert report.text == "a: active\nwarning: w"

@@ -15,9 +15,9 @@ from agent.api.analysis.health import with_health
 from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport, AuthorityView, PlanWanted, TimelineStep
 from agent.api.reports.evidence import Evidence
-from agent.cli.operate.plan import plan_page
 from agent.cli.show.events import events_page
 from agent.cli.show.timeline import timelines_page
+from agent.cli.ui.plan import plan_page
 from agent.cli.ui.screen import render_plain
 from tests.api.example_reports import event, hierarchy, status, timeline
 from tests.api.fake_agent import FakeAgent

@@ -7,6 +7,7 @@ import re
 import pytest
 from msgspec import structs
 
+from agent.api.analysis.goals import describe_actions
 from agent.api.analysis.verdict import with_verdicts
 from agent.api.reports import (
     ArbiterView,
@@ -20,7 +21,7 @@ from agent.api.reports import (
     WaitView,
 )
 from agent.cli.ui.screen import Page
-from agent.cli.ui.status import describe_actions, nodes_page, status_page, walk_tree
+from agent.cli.ui.status import nodes_page, status_page, walk_tree
 from tests.api.example_reports import hierarchy, path, peer, resources, status
 from tests.api.pool_reports import managed_pool
 from tests.api.verdict_cases import with_client_path

@@ -7,7 +7,6 @@ Invariants:
 
 from __future__ import annotations
 
-from argparse import Namespace
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -19,8 +18,9 @@ from agent.api.reports import AnswerReport
 from agent.cli.guided import host
 from agent.cli.guided.claim import Claim
 from agent.cli.guided.exclusion import lock_host
+from agent.cli.guided.options import NodeOptions
 from agent.cli.guided.protect import trial
-from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.protect.cluster import BaseCluster
 from agent.cli.guided.protect.growth import Growth
 from agent.cli.guided.protect.migration import Journal, Migration, journal_path, load_journal
 from agent.cli.guided.steps import StepError, interrupt_on_signals
@@ -29,7 +29,7 @@ from agent.services.hosts.messages import Inspect
 from agent.system.operation_record import ADD_DIRECTORY, PROTECT, move_journal_path
 
 
-def abandon(options: Namespace, name: str) -> AnswerReport:
+def abandon(options: NodeOptions, name: str) -> AnswerReport:
     """Abandon the operation on a hierarchy, after the rollback of any move that has left a journal."""
     client = AgentClient(options.socket)
     records = [record for record in client.operations() if record.hierarchy == name]
@@ -39,7 +39,7 @@ def abandon(options: Namespace, name: str) -> AnswerReport:
     try:
         with host.step_errors():
             if move_journal_path(options.state_dir, name).exists():
-                return AnswerReport(accepted=True, text="\n".join(_roll_back(Cluster(options), name)))
+                return AnswerReport(accepted=True, text="\n".join(_roll_back(BaseCluster(options), name)))
     except StepError as error:
         return AnswerReport(accepted=False, text="; ".join(filter(None, (error.text, error.hint))))
     except OSError as error:
@@ -54,7 +54,7 @@ def abandon(options: Namespace, name: str) -> AnswerReport:
     return client.abandon_operation(name)
 
 
-def _roll_back(cluster: Cluster, name: str) -> list[str]:
+def _roll_back(cluster: BaseCluster, name: str) -> list[str]:
     """Undo this node's move under its lock and its record, and return sentences that describe the result."""
     if (journal := load_journal(cluster, name)) is None:
         raise StepError("the operation has just ended")
@@ -74,7 +74,7 @@ def _roll_back(cluster: Cluster, name: str) -> list[str]:
     return [f"Abandoned `{journal.command}`.", *lines]
 
 
-def _undo(cluster: Cluster, claim: Claim, journal: Journal) -> list[str]:
+def _undo(cluster: BaseCluster, claim: Claim, journal: Journal) -> list[str]:
     units = journal.application.units
     if cluster.hierarchy(claim.name) is not None:
         if units and units[0].tag not in cluster.tags(claim.name):
@@ -86,7 +86,7 @@ def _undo(cluster: Cluster, claim: Claim, journal: Journal) -> list[str]:
     return _discard(cluster, journal)
 
 
-def _undo_protection(cluster: Cluster, journal: Journal) -> list[str]:
+def _undo_protection(cluster: BaseCluster, journal: Journal) -> list[str]:
     """Return the units to systemd, with their newest data."""
     application = journal.application
     name = application.name
@@ -106,7 +106,7 @@ def _undo_protection(cluster: Cluster, journal: Journal) -> list[str]:
     return [f"The service runs unprotected on {cluster.me}, as it did before.", *lines, *migration.notes]
 
 
-def _discard(cluster: Cluster, journal: Journal) -> list[str]:
+def _discard(cluster: BaseCluster, journal: Journal) -> list[str]:
     """Delete the journal of a move for which the service no longer waits, and say where its data is."""
     application = journal.application
     mounted = {table.get("mount_point") for _, _, table in cluster.resources("filesystem")}

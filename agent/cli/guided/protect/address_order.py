@@ -19,13 +19,13 @@ from dataclasses import replace
 from functools import partial
 from ipaddress import ip_interface
 
+from agent.cli.common.restarts import restart_goal
 from agent.cli.guided.protect import coverage
 from agent.cli.guided.protect.address import VirtualAddress
 from agent.cli.guided.protect.application import Application
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.protect.engines import ENGINES
 from agent.cli.guided.steps import Step, StepError
-from agent.cli.operate.service_restart import restart_goal
 from agent.cli.ui.sentences import Sentence
 from agent.config.toml.editor import TomlEditor
 from agent.core.phrases import message

@@ -1,4 +1,4 @@
-"""The running cluster as `kage protect` inspects and changes it, through the local agent."""
+"""The running cluster as `kage protect` and `unprotect` inspect and change it, through the local agent."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import shlex
 import tempfile
 import time
 import tomllib
-from argparse import Namespace
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
@@ -22,16 +21,18 @@ from agent.api.errors import ApiError
 from agent.api.reports import HierarchyView, ShortfallView, StatusReport
 from agent.api.reports.configuration import APPLIED_WITHIN_S, ChangeReport
 from agent.cli import exits
+from agent.cli.common.config_changes import follow_change
 from agent.cli.common.goals import await_hierarchy, recovered
 from agent.cli.common.kills import KillReporter
 from agent.cli.common.moves import MoveWatcher
 from agent.cli.common.polling import Waiter
 from agent.cli.guided import host
 from agent.cli.guided.claim import Claim
+from agent.cli.guided.options import NodeOptions
 from agent.cli.guided.outage import Outage
 from agent.cli.guided.protect import tables
+from agent.cli.guided.protect.options import ProtectOptions
 from agent.cli.guided.steps import Step, StepError
-from agent.cli.setup.config import follow_change
 from agent.cli.ui.sentences import Sentence
 from agent.config.definition import read_definition
 from agent.config.errors import ConfigError
@@ -91,12 +92,12 @@ class Plan:
     held: Mapping[str, Sequence[ShortfallView]] = field(default_factory=dict)
 
 
-class Cluster:
+class BaseCluster:
     """The cluster's nodes and active configuration. `nodes` are those that can run services, `me` first."""
 
     claim: Claim | None = None  # The claim on the hierarchy that this run changes.
 
-    def __init__(self, options: Namespace) -> None:
+    def __init__(self, options: NodeOptions) -> None:
         self.options, self.client = options, AgentClient(options.socket, APPLIED_WITHIN_S + 5)
         self.observer = Observer()
         self.kills = KillReporter(self.client)
@@ -150,11 +151,6 @@ class Cluster:
         found = find_detached(name, [(version.number, version.text) for version in self.client.versions()])
         is_visible = bool(found) and mirror_setup.mount_point(name).is_mount()
         return {data: number for data, number in found.items() if not is_visible or data.copy.exists()}
-
-    @cached_property
-    def outage(self) -> Outage:
-        """Return the scope of the outage that this run of `kage protect` may cause."""
-        return Outage(self.options, shlex.split(tables.command_line(self.options))[1:])
 
     def change_host(self, node: str, request: HostRequest) -> HostReport:
         """Have a node execute a host request. This node needs no agent for that, so a rollback never does."""
@@ -253,8 +249,8 @@ class Cluster:
             if is_final or not self._await_other_change(before):
                 break
         if report.outcome == "pending":
-            following = Namespace(socket=self.options.socket, json=self.options.json, timeout=None)
-            report = follow_change(following, report, time.monotonic())
+            socket, json = self.options.socket, self.options.json
+            report = follow_change(socket, report, time.monotonic(), timeout_ms=None, json=json)
         if not report.accepted:
             raise RejectedError(report.text)
         if report.outcome == "pending":
@@ -339,3 +335,17 @@ class Cluster:
         ):
             kit = factory.build(config)[Tag(_TRIAL)]
             yield kit, build_probes(config, {Tag(_TRIAL): kit}).get(Tag(_TRIAL))
+
+
+class Cluster(BaseCluster):
+    """The cluster during a run of `kage protect`, with the options of that run."""
+
+    options: ProtectOptions
+
+    def __init__(self, options: ProtectOptions) -> None:
+        super().__init__(options)
+
+    @cached_property
+    def outage(self) -> Outage:
+        """Return the scope of the outage that this run of `kage protect` may cause."""
+        return Outage(self.options, shlex.split(tables.command_line(self.options))[1:])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from argparse import Namespace
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
@@ -27,6 +26,7 @@ from agent.cli.guided.protect import (
 from agent.cli.guided.protect.cluster import Cluster, Plan
 from agent.cli.guided.protect.discovery import Discovery
 from agent.cli.guided.protect.migration import journal_path
+from agent.cli.guided.protect.options import ProtectOptions
 from agent.cli.guided.protect.result import report_result
 from agent.cli.guided.steps import Outcome, StepError, recording_cause, recording_failure, run_plan
 from agent.cli.ui.sentences import Sentence
@@ -37,13 +37,13 @@ from agent.system.operation_record import ADD_DIRECTORY, PROTECT
 _Planned = TypeVar("_Planned")
 
 
-def protect(options: Namespace) -> int:
+def protect(options: ProtectOptions) -> int:
     """Run `kage protect`: show the plan, apply it, and wait until a standby is ready to take over."""
     with ending_with_kills(options.socket, dry_run=options.dry_run, json=options.json) as kills:
         return _run_and_report(options, kills)
 
 
-def _run_and_report(options: Namespace, kills: KillReporter) -> int:
+def _run_and_report(options: ProtectOptions, kills: KillReporter) -> int:
     try:
         with recording_failure():
             try:
@@ -57,7 +57,7 @@ def _run_and_report(options: Namespace, kills: KillReporter) -> int:
 
 
 @host.step_errors()
-def _run(options: Namespace, kills: KillReporter) -> int:
+def _run(options: ProtectOptions, kills: KillReporter) -> int:
     cluster, services = Cluster(options), ", ".join([options.service, *options.more_services])
     cluster.kills = kills
     discovery = _plan(Discovery, cluster)

@@ -8,14 +8,15 @@ Invariants:
 from __future__ import annotations
 
 import sys
-from argparse import Namespace
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from agent.cli.guided.protect import tables
 from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.protect.options import ProtectOptions
 from agent.cli.guided.steps import Step
 from agent.cli.ui.sentences import Sentence
 from agent.cli.ui.terminal import print_line, read_line
@@ -57,9 +58,9 @@ def ask_early(cluster: Cluster, name: str, differing: Sequence[str]) -> None:
         f"Give the standbys the settings of {cluster.me}, now and whenever a change works on the owner?"
     )
     if _confirm(found + question):
-        options.follow = True
+        cluster.options = replace(options, follow=True)
     elif follows is None:  # A refusal of this copy must not turn the key off.
-        options.follow = False
+        cluster.options = replace(options, follow=False)
 
 
 def offer(cluster: Cluster, name: str) -> None:
@@ -76,7 +77,7 @@ def offer(cluster: Cluster, name: str) -> None:
         print_line(f"Changed settings of {name} now follow to the standbys.")
 
 
-def is_undecided(options: Namespace) -> bool:
+def is_undecided(options: ProtectOptions) -> bool:
     """Return whether an operator on a terminal has yet to decide whether settings follow."""
     return options.follow is None and not (options.yes or options.json) and sys.stdin.isatty()
 

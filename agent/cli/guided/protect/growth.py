@@ -17,6 +17,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import Generic, TypeVar
 
 from agent.api.analysis.goals import Observation, out_of_service
 from agent.api.errors import ApiError
@@ -27,7 +28,7 @@ from agent.cli.common.polling import pending
 from agent.cli.guided import host
 from agent.cli.guided.claim import Claim
 from agent.cli.guided.protect import advice, jobs, preflight, storage, tables
-from agent.cli.guided.protect.cluster import Cluster, Plan, RejectedError
+from agent.cli.guided.protect.cluster import BaseCluster, Cluster, Plan, RejectedError
 from agent.cli.guided.protect.discovery import Discovery
 from agent.cli.guided.protect.engines import ENGINES
 from agent.cli.guided.protect.exports import Exports
@@ -54,6 +55,8 @@ from agent.system.operation_record import ADD_DIRECTORY
 MAINTENANCE_MS = 7 * 24 * 3_600_000  # The cluster renews it for as long as the units are stopped.
 MAINTENANCE_REASON = "kage protect is adding a data directory"
 
+_Cluster = TypeVar("_Cluster", bound=BaseCluster)
+
 
 def plan(cluster: Cluster) -> Plan | None:
     """Return the plan that adds new `--data` directories to protected units, or None if there are none."""
@@ -74,7 +77,7 @@ def plan(cluster: Cluster) -> Plan | None:
 class _ManagedMigration(Migration):
     """A move for which `stop` stops the units."""
 
-    def __init__(self, cluster: Cluster, journal: Journal, stop: Callable[[], None]) -> None:
+    def __init__(self, cluster: BaseCluster, journal: Journal, stop: Callable[[], None]) -> None:
         super().__init__(cluster, journal, widens=False)
         self._stop = stop
 
@@ -89,10 +92,13 @@ class _ManagedMigration(Migration):
         super()._save(is_copied=is_copied, is_sealed=is_sealed)
 
 
-class Growth:
-    """The addition of directories to one hierarchy, and its progress in this run."""
+class Growth(Generic[_Cluster]):
+    """The addition of directories to one hierarchy, and its progress in this run.
 
-    def __init__(self, cluster: Cluster, journal: Journal) -> None:
+    Planning and moving need a `Cluster`, which has the options of `kage protect`. Abandoning does not.
+    """
+
+    def __init__(self, cluster: _Cluster, journal: Journal) -> None:
         self._cluster, self._application = cluster, journal.application
         self._name = name = journal.application.name
         self._migration = _ManagedMigration(cluster, journal, self._begin_downtime)
@@ -105,7 +111,7 @@ class Growth:
         self._closing_notes = list[str]()
 
     @host.step_errors()
-    def plan(self) -> Plan:
+    def plan(self: Growth[Cluster]) -> Plan:
         """Verify the prerequisites, and return the plan."""
         application, journal = self._application, self._migration.journal
         me, owner = self._cluster.me, self._view().owner
@@ -151,7 +157,8 @@ class Growth:
         """Roll an interrupted run back unless it has committed, and return sentences about the result."""
         paths = ", ".join(self._application.paths)
         if self._is_committed:
-            self._run()
+            self._take_over()
+            self._finish()
             return [f"The mirror already had {paths}, so {self._name} runs with that data."]
         if self._claim.withheld or self._migration.journal.is_sealed:
             self._take_over()
@@ -166,7 +173,7 @@ class Growth:
             *self._migration.notes,
         ]
 
-    def _verify(self) -> tuple[list[str], dict[str, HostReport]]:
+    def _verify(self: Growth[Cluster]) -> tuple[list[str], dict[str, HostReport]]:
         """Check all nodes, and return the notes for the plan and the nodes' reports."""
         cluster, application, name, view = self._cluster, self._application, self._name, self._view()
         cluster.require_standbys()
@@ -194,7 +201,7 @@ class Growth:
         notes += ["a second plan adds the NFS export after this move."] if exports.tags else []
         return notes, reports
 
-    def _recheck(self) -> None:
+    def _recheck(self: Growth[Cluster]) -> None:
         self._require_in_service()
         require_plausible_source(self._cluster, self._name, self._application.paths, self._standbys)
 
@@ -217,7 +224,7 @@ class Growth:
         return tables.with_entries(text, name, "uses", application.uses if has_uses else [])
 
     @host.step_errors()
-    def _run(self) -> None:
+    def _run(self: Growth[Cluster]) -> None:
         cluster, migration = self._cluster, self._migration
         self._take_over()
         if not self._is_committed:
@@ -232,6 +239,11 @@ class Growth:
             except RejectedError:
                 self._is_committed = False
                 raise
+        self._finish()
+
+    def _finish(self) -> None:
+        """End the downtime after the commit point, and wait until the hierarchy is in service."""
+        cluster, migration = self._cluster, self._migration
         self._claim.confine(())
         self._end_downtime()
         journal_path(cluster, self._name).unlink()
@@ -263,7 +275,7 @@ class Growth:
         if self._migration.journal.is_sealed:  # The earlier record may have been abandoned.
             self._withhold_units()
 
-    def _move(self) -> None:
+    def _move(self: Growth[Cluster]) -> None:
         is_copied = self._migration.journal.is_copied
         if not mount_point(self._name).is_mount():
             if is_copied:  # The host has rebooted, and the cluster will mount the copies.
@@ -274,7 +286,7 @@ class Growth:
         if is_copied:
             self._stop_units()
         with ProgressLine(enabled=not self._cluster.options.json) as progress:
-            self._migration.run(progress.update)
+            self._migration.run(self._cluster.outage, progress.update)
 
     def _begin_downtime(self) -> None:
         def is_protected(view: HierarchyView) -> Observation:

@@ -41,7 +41,7 @@ def plan_steps(cluster: Cluster, name: str, unit: str | None, wanted: Mapping[st
         text = Sentence(message("mistake-check-stopped", unit=table["unit"], name=name))
         raise StepError(text, Sentence(message("hint-edit")), field="check")
     edit = partial(_with_check, name=name, tag=tag, wanted=wanted)
-    summary = Sentence(message("step-check", url=cluster.options.check, unit=table["unit"]))
+    summary = Sentence(message("step-check", url=str(cluster.options.check), unit=table["unit"]))
     return [Step(summary, partial(cluster.change, edit))]
 
 
@@ -52,7 +52,7 @@ def describe_effect(cluster: Cluster, discovery: Discovery) -> list[str]:
     if unit is None or check is None:
         return []
     table = next((table for _, _, table in cluster.resources("systemd") if table.get("unit") == unit), {})
-    url = cluster.options.check
+    url = str(cluster.options.check)
     if table.get("local_recovery", True) and table.get("max_recoveries") != 0:
         effect = message("note-check-restarts", url=url, unit=unit)
     else:

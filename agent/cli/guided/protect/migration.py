@@ -29,9 +29,10 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.cli.guided import host
+from agent.cli.guided.outage import Outage
 from agent.cli.guided.protect import context_mount, engines, trial, writers
 from agent.cli.guided.protect.application import Application, Directory
-from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.protect.cluster import BaseCluster
 from agent.cli.guided.protect.tree_copy import (
     TIMESTAMP_MARGIN_NS,
     TreeCopy,
@@ -72,12 +73,12 @@ class Journal(msgspec.Struct, frozen=True, kw_only=True):
     writer: str = ""  # Identifies the run that has written the journal last.
 
 
-def journal_path(cluster: Cluster, name: str) -> Path:
+def journal_path(cluster: BaseCluster, name: str) -> Path:
     """Return the path of a hierarchy's journal."""
     return move_journal_path(cluster.options.state_dir, name)
 
 
-def load_journal(cluster: Cluster, name: str) -> Journal | None:
+def load_journal(cluster: BaseCluster, name: str) -> Journal | None:
     """Return the journal of a hierarchy's unfinished move, or None."""
     path = journal_path(cluster, name)
     try:
@@ -87,7 +88,7 @@ def load_journal(cluster: Cluster, name: str) -> Journal | None:
         raise StepError(str(error), hint) from error
 
 
-def describe_originals(cluster: Cluster, application: Application, *, is_copied: bool) -> list[str]:
+def describe_originals(cluster: BaseCluster, application: Application, *, is_copied: bool) -> list[str]:
     """Return the notes that say where this node's originals are once the move is complete."""
     moved = load_record(cluster.options.state_dir, application.name).originals if is_copied else {}
     places = [Path(moved.get(path) or directories.original_place(Path(path))) for path in application.paths]
@@ -122,7 +123,7 @@ def require_room(root: Path, usages: Mapping[str, Usage]) -> None:
 class Migration:
     """The move of one application. The mirror's filesystem must be mounted on this node."""
 
-    def __init__(self, cluster: Cluster, journal: Journal, *, widens: bool) -> None:
+    def __init__(self, cluster: BaseCluster, journal: Journal, *, widens: bool) -> None:
         """Prepare the move. With `widens`, PostgreSQL will listen on all addresses."""
         self._cluster, self.journal, self._application = cluster, journal, journal.application
         self._root = mount_point(self._application.name)
@@ -136,17 +137,17 @@ class Migration:
         self.has_failed = False  # This run has tried the move, and the application has not answered.
         self.notes = list[str]()  # These name the files that are kept outside the data.
 
-    def run(self, on_progress: Callable[[str], None]) -> float:
+    def run(self, outage: Outage, on_progress: Callable[[str], None]) -> float:
         """Move the data or continue doing so, and return the application's downtime in seconds."""
         cluster, application = self._cluster, self._application
         self.has_failed = True
         if self.journal.is_copied:
-            cluster.outage.begin(())
+            outage.begin(())
             for path in application.paths:  # Release 0.4.0 may have begun the move.
                 directories.secure(Path(f"{path}.kagemusha-partial"))
                 if original := self._original(path):
                     directories.secure(original)
-        stopped_at_s = time.monotonic() if self.journal.is_copied else self._copy(on_progress)
+        stopped_at_s = time.monotonic() if self.journal.is_copied else self._copy(outage, on_progress)
         on_progress(Sentence(message("progress-mounting")))
         for directory in application.directories:
             if not (copy := Path(directory.copy)).exists():
@@ -280,7 +281,7 @@ class Migration:
         finally:
             os.close(bare)
 
-    def _copy(self, on_progress: Callable[[str], None]) -> float:
+    def _copy(self, outage: Outage, on_progress: Callable[[str], None]) -> float:
         application, device = self._application, self._root.stat().st_dev
 
         def new_copy(directory: Directory) -> TreeCopy:
@@ -308,7 +309,7 @@ class Migration:
             copy.copy_live(writers.mapped_files())
         _flush(self._root)  # This shortens the flush during the outage.
         writers.require_none(application.paths, application.unit_and_job_names)
-        self._cluster.outage.begin(application.unit_names)
+        outage.begin(application.unit_names)
         system.close_guards(
             [unit.name for unit in self._guarded], [self._root, *map(Path, application.paths)]
         )

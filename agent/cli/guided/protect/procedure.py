@@ -343,7 +343,7 @@ class Procedure:
     def _migrate(self, disks: storage.Storage, migration: Migration) -> None:
         disks.mount_here()
         with ProgressLine(enabled=not self._cluster.options.json) as progress:
-            downtime_s = migration.run(progress.update)
+            downtime_s = migration.run(self._cluster.outage, progress.update)
         self._result_notes += migration.notes
         if not (self._cluster.options.json or self._is_copied):
             print_line(f"The service is online again after {downtime_s:.0f} s.")

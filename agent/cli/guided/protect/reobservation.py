@@ -13,7 +13,6 @@ import subprocess
 import sys
 import time
 import tomllib
-from argparse import Namespace
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -25,6 +24,7 @@ from agent.cli.guided.protect.application import Application, Unit
 from agent.cli.guided.protect.cluster import Cluster, Plan, Table
 from agent.cli.guided.protect.engines import ENGINES
 from agent.cli.guided.protect.graph import UnitGraph
+from agent.cli.guided.protect.options import ProtectOptions
 from agent.cli.guided.steps import Step, StepError
 from agent.cli.ui.sentences import Sentence
 from agent.core.phrases import message
@@ -70,7 +70,7 @@ def extend_plan(cluster: Cluster, plan: Plan) -> Plan:
     return replace(plan, steps=[*plan.steps, step], notes=[*plan.notes, *notes])
 
 
-def _may_change(options: Namespace) -> bool:
+def _may_change(options: ProtectOptions) -> bool:
     """Return whether the plan may get a step. A script without `--yes` could not confirm one."""
     return bool(options.yes or options.dry_run or (sys.stdin.isatty() and not options.json))
 

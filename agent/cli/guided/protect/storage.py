@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from argparse import Namespace
 from collections.abc import Sequence
 from contextlib import redirect_stdout, suppress
 from io import StringIO
@@ -27,7 +26,7 @@ from agent.cli.guided.protect import tables
 from agent.cli.guided.protect.cluster import Cluster, Table
 from agent.cli.guided.protect.tree_copy import total_bytes
 from agent.cli.guided.steps import Step, StepError, recording_cause
-from agent.cli.operate import mirror_destructive
+from agent.cli.operate import mirror_creation
 from agent.cli.operate.mirror_new_disks import NEW_VOLUME_NOTE
 from agent.cli.ui.sentences import Paragraph, Sentence
 from agent.config.toml.positions import show_key
@@ -299,12 +298,20 @@ class Storage:
             if self.tables in cluster.text:  # Withdraw the mirror, so that other disks can be chosen.
                 cluster.change(lambda text: text.replace(self.tables, ""))
             raise
-        arguments = {"tag": self._tag, "node": cluster.me, "mkfs": self._type, "json": False}
         former = ",".join(cluster.client.mirror(self._tag).in_sync)  # Their disks are blank.
-        arguments |= {"overwrite": False, "lose_writes_of": former or None, "no_wait": False}
-        # That command would report the hierarchy as in service, although it has no application yet.
+        creation = mirror_creation.CreationOptions(
+            socket=options.socket,
+            json=False,
+            timeout=options.timeout,
+            tag=self._tag,
+            node=cluster.me,
+            mkfs=self._type,
+            erase_unrecognised=options.erase_unrecognised,
+            lose_writes_of=former or None,
+        )
+        # The creation would report the hierarchy as in service, although it has no application yet.
         with redirect_stdout(StringIO()):
-            code = mirror_destructive.create(Namespace(**vars(options) | arguments))
+            code = mirror_creation.create_mirror(creation)
         if code:
             hint = (
                 "run the same command again. If a crash has interrupted the creation, first run: "
@@ -314,7 +321,7 @@ class Storage:
 
     def _require_blank_disks(self, disks: dict[str, DiskDetails]) -> None:
         options = self._cluster.options
-        confirmed = mirror_destructive.parse_node_list(options.erase_unrecognised)
+        confirmed = mirror_creation.parse_node_list(options.erase_unrecognised)
         will_prompt = options.erase_unrecognised is None and (options.dry_run or sys.stdin.isatty())
         own_bytes = disks[self._cluster.me].size_bytes or 0
         for node, disk in disks.items():

@@ -7,7 +7,6 @@ import os
 import re
 import shlex
 import tomllib
-from argparse import Namespace
 from collections.abc import Mapping, Sequence
 from functools import reduce
 from ipaddress import ip_address
@@ -16,6 +15,7 @@ from urllib.parse import urlsplit
 
 from agent.cli import exits
 from agent.cli.guided.entry_points.lookup import requested
+from agent.cli.guided.protect.options import ProtectOptions
 from agent.cli.guided.steps import StepError
 from agent.cli.ui.sentences import Sentence
 from agent.config.deletion import without_comments
@@ -87,9 +87,12 @@ def with_entries(
     return editor.text()
 
 
-def command_line(options: Namespace) -> str:
+def command_line(options: ProtectOptions) -> str:
     """Return the `kage protect` command that has the effect of `options`."""
-    values = [("--name", options.hierarchy), *(("--data", path.absolute()) for path in options.data)]
+    values: list[tuple[str, object]] = [
+        ("--name", options.hierarchy),
+        *(("--data", path.absolute()) for path in options.data),
+    ]
     values += [("--mirror", options.mirror), ("--check", options.check), ("--vip", options.vip)]
     values += [("--mirror-path", options.mirror_path)]
     values += [("--export", f"{path}={client}") for path, client in options.export]

@@ -9,7 +9,6 @@ Invariants:
 from __future__ import annotations
 
 import sys
-from argparse import Namespace
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -22,11 +21,12 @@ from agent.cli import exits
 from agent.cli.common.polling import Waiter
 from agent.cli.common.standby import best_standby, find_ready_standby
 from agent.cli.guided import recording
+from agent.cli.guided.options import PlanOptions
 from agent.cli.guided.protect.address import node_address
 from agent.cli.guided.protect.cluster import Cluster
 from agent.cli.guided.protect.coverage import AddressCheck
 from agent.cli.guided.steps import StepError
-from agent.cli.operate.drill import run_drill
+from agent.cli.operate.drill_runner import DrillOptions, run_drill
 from agent.cli.ui.sentences import Sentence
 from agent.cli.ui.terminal import print_error, print_json_line, print_line, read_line
 from agent.cli.ui.units import format_estimate
@@ -71,7 +71,7 @@ def describe_firewalls(cluster: Cluster, view: HierarchyView, port: int | None) 
             yield f"port {number} was not tested on the standbys: {view.owner}'s own address does not answer."
 
 
-def offer_test(options: Namespace, estimate_ms: Callable[[], int] = int) -> bool:
+def offer_test(options: PlanOptions, estimate_ms: Callable[[], int] = int) -> bool:
     """Ask the operator whether to run the test. Return False without a question in an unattended run.
 
     `estimate_ms` returns the downtime of one switchover, or 0 if that is unknown.
@@ -99,11 +99,11 @@ def estimate_switchover_ms(cluster: Cluster, name: str) -> int:
     return next((item.out_ms for item in measured if item.hierarchy == name), 0)
 
 
-def _is_interactive(options: Namespace) -> bool:
+def _is_interactive(options: PlanOptions) -> bool:
     return not options.json and sys.stdin.isatty()
 
 
-def confirm(options: Namespace, question: str) -> bool:
+def confirm(options: PlanOptions, question: str) -> bool:
     """Ask a question whose default answer is no. Return False without a terminal."""
     if not _is_interactive(options):
         return False
@@ -131,13 +131,19 @@ def run_test(cluster: Cluster, name: str) -> int:
     if data.paths:
         hosts.append(cluster.client.host(standby, Inspect(hierarchy=name)).host_name)
     before = data.counterparts(hosts)
-    drill = {"event": "in-service", "name": name, "node": standby, "back": True, "yes": True}
-    unused = {"client": None, "force": False, "skip_in_maintenance": False}
+    drill = DrillOptions(
+        socket=options.socket,
+        json=options.json,
+        timeout=options.timeout,
+        event="in-service",
+        name=name,
+        node=standby,
+        back=True,
+        yes=True,
+    )
     addresses = AddressCheck(cluster, name)
     missed = addresses.describe_misses(view.owner or cluster.me)
-    report = run_drill(
-        Namespace(**vars(options) | drill | unused), lambda: missed.extend(addresses.describe_misses(standby))
-    )
+    report = run_drill(drill, lambda: missed.extend(addresses.describe_misses(standby)))
     if not isinstance(report, DrillReport):
         recording.record_test_result([], [Sentence(message("result-test-refused", name=name))], [])
         return report

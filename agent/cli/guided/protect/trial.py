@@ -12,7 +12,7 @@ from agent.api.analysis.goals import Observation
 from agent.cli.common.polling import Waiter
 from agent.cli.guided import host
 from agent.cli.guided.protect.application import Directory, Unit
-from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.protect.cluster import BaseCluster
 from agent.cli.guided.steps import StepError
 from agent.core.output import join_output
 from agent.services.hosts import system
@@ -24,7 +24,7 @@ POLL_INTERVAL_S = 1.0
 SETTLE_S = 2.0  # A unit without a health check must keep running for this long.
 
 
-def find_fault(cluster: Cluster, unit: Unit) -> str:
+def find_fault(cluster: BaseCluster, unit: Unit) -> str:
     """Return the reason why a unit fails its checks, or ""."""
 
     async def check() -> str:
@@ -43,7 +43,7 @@ def find_fault(cluster: Cluster, unit: Unit) -> str:
             return str(error) or "the check timed out"
 
 
-def set_mounted(cluster: Cluster, directory: Directory, *, mounted: bool) -> None:
+def set_mounted(cluster: BaseCluster, directory: Directory, *, mounted: bool) -> None:
     """Mount or unmount the copy of a directory, as its resource will. This is idempotent."""
 
     async def change() -> None:
@@ -58,13 +58,13 @@ def set_mounted(cluster: Cluster, directory: Directory, *, mounted: bool) -> Non
             raise StepError(f"cannot {verb} {directory.path}: {str(error) or 'timed out'}") from error
 
 
-def start_and_verify(cluster: Cluster, units: Sequence[Unit]) -> None:
+def start_and_verify(cluster: BaseCluster, units: Sequence[Unit]) -> None:
     """Start the units in order, and wait until each answers. Raise StepError if one does not."""
     with observing(cluster, units):
         _start_and_verify(cluster, units)
 
 
-def observing(cluster: Cluster, units: Sequence[Unit]) -> AbstractContextManager[None]:
+def observing(cluster: BaseCluster, units: Sequence[Unit]) -> AbstractContextManager[None]:
     """Return a context in which the files that the units read are recorded."""
     names = [name for unit in units for name in (unit.name, *unit.jobs)]
     moving = [
@@ -73,7 +73,7 @@ def observing(cluster: Cluster, units: Sequence[Unit]) -> AbstractContextManager
     return cluster.observer.watch(names, moving) if names else nullcontext()
 
 
-def _start_and_verify(cluster: Cluster, units: Sequence[Unit]) -> None:
+def _start_and_verify(cluster: BaseCluster, units: Sequence[Unit]) -> None:
     def observe(unit: Unit) -> Observation:
         if not host.is_running(unit.name):
             return Observation(text="it is not running", failed=True)

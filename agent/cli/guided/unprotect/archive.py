@@ -11,13 +11,13 @@ from __future__ import annotations
 import shutil
 import time
 import tomllib
-from argparse import Namespace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from agent.cli.guided import host, inviter, units
 from agent.cli.guided.steps import Step, StepError
+from agent.cli.guided.unprotect.options import DestroyOptions
 from agent.cli.guided.unprotect.report import Report
 from agent.reconfig.history import HISTORY_FILE
 from agent.services.hosts import directories
@@ -32,7 +32,7 @@ PREFIX, _UNFINISHED = "destroyed-", "destroyed-partly"
 _UNITS = (units.AGENT_UNIT, SHUTDOWN_UNIT, "kagemusha-console.service", units.SOFTDOG_UNIT)
 
 
-def may_proceed_without_agent(options: Namespace) -> bool:
+def may_proceed_without_agent(options: DestroyOptions) -> bool:
     """Return whether the removal has begun, or was requested for a host on which nothing is protected."""
     if (options.state_dir / _UNFINISHED).exists() or _is_done(options):
         return True
@@ -41,7 +41,7 @@ def may_proceed_without_agent(options: Namespace) -> bool:
     return bool(options.this_node and not is_needed)
 
 
-def step(options: Namespace, report: Report) -> Step:
+def step(options: DestroyOptions, report: Report) -> Step:
     """Return the step that removes the cluster from this host."""
     return Step(
         "cluster removed from this host",
@@ -53,18 +53,18 @@ def step(options: Namespace, report: Report) -> Step:
     )
 
 
-def _is_done(options: Namespace) -> bool:
+def _is_done(options: DestroyOptions) -> bool:
     paths = (options.config, options.state_dir / HISTORY_FILE, options.state_dir / _UNFINISHED)
     return not any(path.exists() for path in paths)
 
 
-def _remove(options: Namespace, report: Report) -> None:
+def _remove(options: DestroyOptions, report: Report) -> None:
     state_dir = options.state_dir.absolute()
     archive = state_dir / _UNFINISHED
     inviter.withdraw_offer(options)
     archive.mkdir(mode=0o700, parents=True, exist_ok=True)
     host.run("sync", "--", str(state_dir))
-    if units.uses_systemd(options):
+    if units.fits_units(options.config, options.socket, options.state_dir):
         timers = [link.name for link in UNITS.glob("*.wants/kagemusha-drill@*.timer")]
         for unit in (*timers, *_UNITS):
             if host.show_unit(unit)["LoadState"] == "loaded":

@@ -5,10 +5,10 @@ A hierarchy that runs on another node is claimed by the command that this run st
 
 from __future__ import annotations
 
-from argparse import Namespace
 from contextlib import ExitStack
 
 from agent.cli.guided.claim import Claim
+from agent.cli.guided.options import NodeOptions
 from agent.cli.guided.unprotect.records import handover_path
 from agent.system.operation_lock import Holder
 from agent.system.operation_record import UNPROTECT
@@ -17,7 +17,7 @@ from agent.system.operation_record import UNPROTECT
 class Claims(ExitStack):
     """The scope at whose end all records of the run have their last state."""
 
-    def __init__(self, options: Namespace, holder: Holder | None) -> None:
+    def __init__(self, options: NodeOptions, holder: Holder | None) -> None:
         super().__init__()
         self._options = options
         self._holder = holder

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shlex
 import signal
-from argparse import Namespace
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
@@ -17,6 +16,7 @@ from agent.cli.guided.exclusion import lock_host
 from agent.cli.guided.steps import Outcome, Step, StepError, interrupt_on_signals, recording_failure, run_plan
 from agent.cli.guided.unprotect import destruction
 from agent.cli.guided.unprotect.claims import Claims
+from agent.cli.guided.unprotect.options import DestroyOptions, RemovalOptions, UnprotectOptions
 from agent.cli.guided.unprotect.report import Report
 from agent.cli.guided.unprotect.service import Planner
 from agent.cli.ui.sentences import Sentence
@@ -26,7 +26,7 @@ from agent.core.phrases import message
 from agent.system.operation_lock import EVERYTHING
 
 
-def unprotect(options: Namespace) -> int:
+def unprotect(options: UnprotectOptions) -> int:
     """Run `kage unprotect`: return a service to systemd on the node that runs it."""
 
     def plan(report: Report, claims: Claims) -> list[Step]:
@@ -39,7 +39,7 @@ def unprotect(options: Namespace) -> int:
         return _run(f"Unprotect {options.name}:", plan, options, options.name)
 
 
-def destroy(options: Namespace) -> int:
+def destroy(options: DestroyOptions) -> int:
     """Run `kage cluster destroy`: unprotect every service, and remove the cluster from its hosts."""
     title = "Remove the cluster from this host:" if options.this_node else "Destroy the cluster:"
 
@@ -56,7 +56,7 @@ def destroy(options: Namespace) -> int:
         return _run(title, plan, options, EVERYTHING)
 
 
-def _run(title: str, plan: Callable[[Report, Claims], list[Step]], options: Namespace, name: str) -> int:
+def _run(title: str, plan: Callable[[Report, Claims], list[Step]], options: RemovalOptions, name: str) -> int:
     report = Report()
     try:
         with (
@@ -90,7 +90,7 @@ def _run(title: str, plan: Callable[[Report, Claims], list[Step]], options: Name
 
 
 @contextmanager
-def _exclusive(options: Namespace, name: str) -> Iterator[Claims]:
+def _exclusive(options: RemovalOptions, name: str) -> Iterator[Claims]:
     """Exclude other operations. Survive a lost terminal, which may have used the virtual address."""
     needs_lock = not options.dry_run and (options.state_dir.exists() or options.socket.exists())
     on_hangup = signal.signal(signal.SIGHUP, signal.SIG_IGN)
@@ -107,8 +107,8 @@ def _exclusive(options: Namespace, name: str) -> Iterator[Claims]:
         signal.signal(signal.SIGHUP, on_hangup)
 
 
-def _command_line(options: Namespace, name: str) -> str:
-    if "this_node" in options:
+def _command_line(options: RemovalOptions, name: str) -> str:
+    if isinstance(options, DestroyOptions):
         words = ["cluster", "destroy", *["--this-node"] * options.this_node]
     else:
         words = ["unprotect", name]

@@ -8,7 +8,6 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from argparse import Namespace
 from contextlib import closing
 from functools import partial
 from graphlib import TopologicalSorter
@@ -26,6 +25,7 @@ from agent.cli.guided.steps import Step, StepError
 from agent.cli.guided.unprotect import archive, remote
 from agent.cli.guided.unprotect.claims import Claims
 from agent.cli.guided.unprotect.inventory import Inventory
+from agent.cli.guided.unprotect.options import DestroyOptions
 from agent.cli.guided.unprotect.records import Receipt
 from agent.cli.guided.unprotect.report import Report
 from agent.cli.guided.unprotect.service import Planner
@@ -39,7 +39,7 @@ _ARBITER_LEASE_MS = 20_000  # It gives each request to the arbiter 10 s.
 _LOCAL_COMMAND = "`sudo kage cluster destroy --this-node`"
 
 
-def plan(options: Namespace, report: Report, claims: Claims | None = None) -> list[Step]:
+def plan(options: DestroyOptions, report: Report, claims: Claims | None = None) -> list[Step]:
     """Return the steps that remain. Raise StepError if one of them is known to be impossible."""
     report.text = "This host belongs to no cluster. You can remove the package, or run `kage init`."
     try:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from argparse import Namespace
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -17,11 +16,12 @@ from agent.api.reports import HierarchyView
 from agent.api.transport.caller import local_user
 from agent.cli import exits
 from agent.cli.guided import host
-from agent.cli.guided.protect.cluster import Cluster
+from agent.cli.guided.protect.cluster import BaseCluster
 from agent.cli.guided.steps import Step, StepError
 from agent.cli.guided.unprotect import boot, data, records, remote
 from agent.cli.guided.unprotect.claims import Claims
 from agent.cli.guided.unprotect.inventory import Inventory
+from agent.cli.guided.unprotect.options import RemovalOptions
 from agent.cli.guided.unprotect.records import Handover, Receipt
 from agent.cli.guided.unprotect.report import Report
 from agent.cli.guided.unprotect.withdrawal import Withdrawal
@@ -44,7 +44,7 @@ _DOWNTIME = "Downtime: the service then stops, and the files that have changed a
 class Planner:
     """The cluster as the local agent sees it, and the steps that return its services to systemd."""
 
-    def __init__(self, options: Namespace, report: Report, claims: Claims | None = None) -> None:
+    def __init__(self, options: RemovalOptions, report: Report, claims: Claims | None = None) -> None:
         self._claims = claims or Claims(options, None)
         self.options, self.client, self.report = options, AgentClient(options.socket), report
         self.config = parse(self.client.config().text, options.config, kits(), None)
@@ -125,7 +125,7 @@ class Planner:
         self._require_no_move(view)
         earlier = records.load_handover(options.state_dir, name)
         self._require_current_node(view, earlier)
-        cluster, inventory = Cluster(options), Inventory(self.config, name, self.me)
+        cluster, inventory = BaseCluster(options), Inventory(self.config, name, self.me)
         cluster.claim = claim
         cluster.text = self.config.text  # The commit compares the hierarchy with the source of the plan.
         handover = self._describe_handover(view, inventory, earlier)
@@ -158,7 +158,7 @@ class Planner:
             self.report.notes += handover.notes
         else:  # A handover stores the same notes as plain text, which the console cannot translate.
             self.report.notes += inventory.describe_effects(keep_address=options.keep_address)
-        withdrawal = Withdrawal(cluster, inventory, handover)
+        withdrawal = Withdrawal(cluster, inventory, handover, options.config)
         return self._plan_handover(handover, partial(withdrawal.run, partial(self._start, name)), detail)
 
     def _require_peers(self, view: HierarchyView) -> None:
@@ -226,7 +226,7 @@ class Planner:
             return replace(new, receipt=replace(new.receipt, id=earlier.receipt.id, standbys=standbys))
         return new
 
-    def _require_removable(self, cluster: Cluster, handover: Handover, *, is_stopped: bool) -> None:
+    def _require_removable(self, cluster: BaseCluster, handover: Handover, *, is_stopped: bool) -> None:
         receipt = handover.receipt
         for unit in receipt.units:
             if (state := host.show_unit(unit)["LoadState"]) != "loaded":

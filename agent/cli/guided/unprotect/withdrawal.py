@@ -27,7 +27,7 @@ from agent.api.reports import AnswerReport, HierarchyView
 from agent.cli.common.goals import resource_stopped
 from agent.cli.common.polling import pending
 from agent.cli.guided.outage import Outage
-from agent.cli.guided.protect.cluster import Cluster, RejectedError
+from agent.cli.guided.protect.cluster import BaseCluster, RejectedError
 from agent.cli.guided.steps import StepError, ignore_signals, interrupt_on_signals
 from agent.cli.guided.unprotect import data, records
 from agent.cli.guided.unprotect.inventory import Inventory
@@ -46,12 +46,12 @@ EVENT_LIMIT = 1_000
 class Withdrawal:
     """One attempt to withdraw a hierarchy from the cluster on the node that keeps its service."""
 
-    def __init__(self, cluster: Cluster, inventory: Inventory, handover: Handover) -> None:
+    def __init__(
+        self, cluster: BaseCluster, inventory: Inventory, handover: Handover, config_file: Path
+    ) -> None:
         self._cluster, self._inventory, self._handover = cluster, inventory, handover
         self._client, self._name = cluster.client, inventory.name
-        keeping = (
-            ["--keep-address", f"--config={cluster.options.config.absolute()}"] if handover.addresses else []
-        )
+        keeping = ["--keep-address", f"--config={config_file.absolute()}"] if handover.addresses else []
         self._outage = Outage(cluster.options, ["unprotect", self._name, *keeping])
         self._has_stopped, self._mount_points = False, data.MountPoints()
         self._unconfined = ""  # The configuration before this attempt dropped the standbys.

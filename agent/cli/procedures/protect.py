@@ -1,0 +1,14 @@
+"""The handler of `kage protect`."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+
+from agent.cli.common.arguments import read_options
+from agent.cli.guided.protect import command
+from agent.cli.guided.protect.options import ProtectOptions
+
+
+def protect(arguments: Namespace) -> int:
+    """Run `kage protect`."""
+    return command.protect(read_options(ProtectOptions, arguments))

@@ -1,0 +1,12 @@
+"""Builds the options of `kage protect` as its handler does."""
+
+from __future__ import annotations
+
+from agent.cli.common.arguments import read_options
+from agent.cli.guided.protect.options import ProtectOptions
+from agent.cli.parser import parse_arguments
+
+
+def parse_protect(*words: str) -> ProtectOptions:
+    """Return the options of the command `kage protect` with these arguments."""
+    return read_options(ProtectOptions, parse_arguments(["protect", *words]))
