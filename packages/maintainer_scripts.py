@@ -5,8 +5,8 @@ from __future__ import annotations
 import shlex
 from pathlib import Path
 
-from agent.api.views.upgrade_plan import OLDEST_SUPPORTED_RELEASE, format_release
 from agent.core.protocol_version import OLDEST_SUPPORTED_VERSION
+from agent.server.views.upgrade_plan import OLDEST_SUPPORTED_RELEASE, format_release
 
 SCRIPTS = Path(__file__).parent / "scripts"
 _BEFORE_UNPACKING = {"preinst", "pre"}

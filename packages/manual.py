@@ -5,7 +5,6 @@ from __future__ import annotations
 from argparse import Action
 from collections.abc import Iterable, Iterator
 
-from agent.cli.exits import MEANINGS
 from agent.cli.parser import CONFIG, KEY_FILE, SOCKET, STATE_DIR, build_parser
 from agent.cli.parser.introspection import (
     format_argument,
@@ -13,6 +12,7 @@ from agent.cli.parser.introspection import (
     iter_subcommands,
     shared_options,
 )
+from agent.terminal.exits import MEANINGS
 
 FILES = {
     CONFIG: "The cluster configuration, which is identical on every node.",

@@ -324,7 +324,7 @@ class Kit(ABC, Generic[P]):
 
         The agent calls this method every second on every node that can run the resource, whether or not it is
         in service there. A node that reaches more targets than the owner takes over (see
-        agent/core/policy/reachability.py). Use the same names on all nodes, and raise KitError if
+        agent/core/policy/moves/reachability.py). Use the same names on all nodes, and raise KitError if
         reachability cannot be determined. The default returns no targets.
         """
         return {}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import re
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 from graphlib import CycleError, TopologicalSorter
@@ -21,24 +22,27 @@ LAYERS = {
     "": (
         "agent agent.decoding",
         "agent.core | agent.i18n",
-        "agent.system | agent.plan | agent.pools",
+        "agent.system | agent.plan",
         "recovery_kits.contract recovery_kits.registry recovery_kits.sdk",
+        "agent.api",
         "agent.config | agent.aws",
-        (
-            "agent.comm | agent.arbiters | agent.fencing | agent.notify | agent.storage"
-            " | recovery_kits.aws | recovery_kits.linux"
-        ),
+        "agent.comm | agent.storage | recovery_kits.aws | recovery_kits.linux",
+        "agent.notify | agent.arbiters | agent.fencing",
         "agent.process",
         "recovery_kits",
         "agent.executor",
-        "agent.runtime | agent.doctor",
-        "agent.reconfig",
-        "agent.services",
-        "agent.api",
-        "agent.daemon | agent.console",
+        "agent.runtime",
+        "agent.readiness",
+        "agent.moves | agent.doctor",
+        "agent.health | agent.reconfig",
+        "agent.terminal",
+        "agent.guided",
+        "agent.backups | agent.pools | agent.services",
+        "agent.server | agent.provision",
+        "agent.daemon | agent.console | agent.protect",
         "agent.cli",
     ),
-    # Inside the four large packages. The name "." stands for all modules that are not listed.
+    # Inside the large packages. The name "." stands for all modules that are not listed.
     "agent.core": (
         ".",
         ".state .authority",
@@ -46,20 +50,19 @@ LAYERS = {
         ".context .peer_versions",
         ".policy",
         ".admin",
-        ".changes .dispatch .reporting .node .locations",
+        ".incremental.changes .dispatch .reporting .node .locations",
     ),
     "agent.config": (".errors .ports .tables .toml", ".schema", ".model", ".resolve", "."),
-    "agent.api": (".errors .reports", ".analysis | .transport", ".views", ".routes", "."),
+    "agent.server": (".", ".backend .views .routes", ".table .main"),
     "agent.cli": (
-        ".exits .names",
+        ".names",
         ".ui",
         ".parser",
         ".common",
         ".show",
         ".setup",
-        ".operate",
+        ".operate | .procedures",
         ".tools | .lab | .demo",
-        ".guided",
         ".",
     ),
 }
@@ -69,24 +72,21 @@ ALLOWED = {
     "recovery_kits": (
         "agent.core",
         "agent.aws",
-        *(f"agent.system.{name}" for name in ("addresses", "atomic_file", "blocking", "memory", "programs")),
-        *(f"agent.system.{name}" for name in ("devices", "pem", "syscalls", "text", "threads")),
-        "agent.system.active_spawns",
-        "agent.system.address_coverage",
-        *(f"agent.system.{name}" for name in ("document_file", "documents", "stores")),
-        "agent.system.file_labels",
-        "agent.system.manual",
-        "agent.system.package_hints",
-        "agent.system.quotations",
-        *(f"agent.system.{name}" for name in ("start_effects", "tmpfiles", "user_paths")),
-        "agent.system.unit_properties",
-        "agent.system.procfs",
+        *(
+            f"agent.system.{name}"
+            for name in ("address_coverage", "addresses", "blocking", "devices", "manual")
+        ),
+        *(f"agent.system.{name}" for name in ("package_hints", "quotations", "syscalls", "text", "threads")),
+        *(f"agent.system.files.{name}" for name in ("atomic_file", "file_labels", "pem", "user_paths")),
+        *(f"agent.system.processes.{name}" for name in ("active_spawns", "memory", "procfs", "programs")),
+        *(f"agent.system.systemd.{name}" for name in ("start_effects", "tmpfiles", "unit_properties")),
+        *(f"agent.storage.{name}" for name in ("document_file", "documents", "stores")),
         "agent.decoding",
         *(f"agent.config.schema.{name}" for name in ("balancer_pools", "request_classes", "rules")),
         "agent.config.schema.cache_paths",
-        "agent.pools.drain",
-        "agent.pools.moving_average",
-        "agent.pools.gateways",
+        "agent.plan.pools.drain",
+        "agent.plan.pools.moving_average",
+        "agent.plan.pools.gateways",
         "agent.config.errors",
         "agent.config.ports",
         *(f"agent.config.toml.{name}" for name in ("exports", "host_port", "spelling", "typed")),
@@ -96,17 +96,24 @@ ALLOWED = {
         "agent.api.reports",
         "agent.api.transport",
         "agent.decoding",
-        "agent.system.guest_view",
-        "agent.system.pem",
-        "agent.system.procfs",
-        "agent.system.programs",
+        "agent.api.guest_view",
+        "agent.system.files.pem",
+        "agent.system.processes.procfs",
+        "agent.system.processes.programs",
     ),
 }
-AGENT, COMPOSITION_ROOT = "agent.runtime.agent", "agent.daemon"
+AGENT, COMPOSITION_ROOT = "agent.daemon.agent", "agent.daemon"
+COMMAND_PACKAGES = tuple(
+    f"agent/{name}/" for name in ("cli", "protect", "provision", "backups", "guided", "terminal")
+)
+MAX_MODULES = 23  # The most modules that one directory of the agent may have.
 PURE = (
     "agent.core",
-    "agent.plan",
-    *(f"agent.pools.{name}" for name in ("model", "maintenance", "state", "planner", "rolling", "drain")),
+    *(f"agent.plan.{name}" for name in ("durations", "incidents", "outcome", "simulation")),
+    *(
+        f"agent.plan.pools.{name}"
+        for name in ("model", "maintenance", "state", "planner", "rolling", "drain")
+    ),
 )
 # fmt: off
 IMPURE = frozenset({
@@ -273,6 +280,16 @@ def imports_with_types() -> list[Import]:
     return imports(ROOT, for_types=True)
 
 
+@pytest.fixture(scope="module")
+def agent_files(project_imports: list[Import]) -> set[str]:
+    """Return the files that the agent's process imports, directly or indirectly."""
+    paths = modules(ROOT)
+    found = {name for name in paths if is_within(name, COMPOSITION_ROOT)}
+    while more := {edge.target for edge in project_imports if edge.importer in found} - found:
+        found |= more
+    return {str(paths[name].relative_to(ROOT)) for name in found if name in paths}
+
+
 def test_core_and_planners_import_only_pure_modules(project_imports: list[Import]) -> None:
     assert impure_imports(project_imports) == []
 
@@ -291,7 +308,7 @@ def test_core_config_and_comm_import_no_specific_kit(project_imports: list[Impor
 
 
 def test_only_the_composition_root_imports_agent(imports_with_types: list[Import]) -> None:
-    assert importers_of_agent(imports_with_types) == {COMPOSITION_ROOT}
+    assert {name.rpartition(".")[0] for name in importers_of_agent(imports_with_types)} == {COMPOSITION_ROOT}
 
 
 def test_import_scan_finds_product_modules(project_imports: list[Import]) -> None:
@@ -345,7 +362,7 @@ def test_impure_import_in_core_is_detected(tree: Path, source: str) -> None:
         ("agent/runtime/__init__.py", "import agent.cli"),
         ("recovery_kits/ip.py", "from agent.runtime import x"),
         ("agent/new/__init__.py", "import agent.core"),
-        ("agent/fencing/__init__.py", "import agent.comm"),
+        ("agent/fencing/__init__.py", "import agent.notify"),
         ("agent/core/ids.py", "import agent.core.node"),
         ("recovery_kits/ip.py", "import agent.comm"),
     ],
@@ -367,11 +384,12 @@ def test_import_under_type_checking_creates_no_cycle(tree: Path) -> None:
     assert find_import_cycle(imports(tree)) == []
 
 
-@pytest.mark.parametrize("statement", ["from agent.runtime.agent import Agent", "from . import agent"])
+@pytest.mark.parametrize("statement", ["from agent.daemon.agent import Agent", "from . import agent"])
 def test_import_of_agent_under_type_checking_is_found(tree: Path, statement: str) -> None:
-    (tree / "agent/runtime/agent.py").touch()
-    (tree / "agent/runtime/service.py").write_text(f"if TYPE_CHECKING:\n    {statement}\n")
-    assert importers_of_agent(imports(tree, for_types=True)) == {"agent.runtime.service"}
+    (tree / "agent/daemon").mkdir()
+    (tree / "agent/daemon/agent.py").touch()
+    (tree / "agent/daemon/service.py").write_text(f"if TYPE_CHECKING:\n    {statement}\n")
+    assert importers_of_agent(imports(tree, for_types=True)) == {"agent.daemon.service"}
 
 
 def test_import_of_specific_kit_by_config_is_detected(tree: Path) -> None:
@@ -383,13 +401,13 @@ def test_import_of_specific_kit_by_config_is_detected(tree: Path) -> None:
 
 # The loops of `kage` that wait for something other than the end of an operation in the agents.
 OTHER_LOOPS = {
-    "guided/inviter.py": "a file lock, and hosts that have no agent yet",
-    "guided/protect/writers.py": "other processes to leave a directory",
-    "setup/invite.py": "a host that has no agent yet",
-    "operate/outage_probe.py": "the service's port, as a client",
-    "operate/snapshot_volumes.py": "the EC2 API",
-    "show/events.py": "new events, until Ctrl-C",
-    "show/status.py": "the next refresh, until Ctrl-C",
+    "provision/inviter.py": "a file lock, and hosts that have no agent yet",
+    "guided/hosts/writers.py": "other processes to leave a directory",
+    "provision/exchange/invite.py": "a host that has no agent yet",
+    "guided/outage_probe.py": "the service's port, as a client",
+    "backups/volumes.py": "the EC2 API",
+    "cli/show/events.py": "new events, until Ctrl-C",
+    "cli/show/status.py": "the next refresh, until Ctrl-C",
 }
 
 
@@ -399,34 +417,62 @@ def sleeps_in_loop(source: str) -> bool:
     return any(ast.unparse(call.func).rpartition(".")[2] == "sleep" for call in calls)
 
 
-def test_commands_wait_for_agent_only_in_shared_loop() -> None:
-    root = ROOT / "agent/cli"
-    sources = {str(path.relative_to(root)): path.read_text() for path in root.rglob("*.py")}
-    found = {name for name, source in sources.items() if "sleep" in source and sleeps_in_loop(source)}
-    # The demo and the lab check drive whole hosts from outside.
-    commands = {name for name in found if not name.startswith(("demo/", "lab/"))}
-    assert commands == {"common/polling.py", *OTHER_LOOPS}, "Wait with agent.cli.common.polling.Waiter."
-
-
-def test_agent_starts_threads_and_processes_only_off_the_event_loop() -> None:
-    """These calls block their caller. `agent.system.threads` and `agent.system.spawner` replace them."""
-    root = Path(__file__).parents[1]
-    call = re.compile(r"\b(Thread|ThreadPoolExecutor|Popen|subprocess\.run|create_subprocess_\w+)\(")
+def test_commands_wait_for_agent_only_in_shared_loop(sources: dict[str, str], agent_files: set[str]) -> None:
     found = {
-        str(path.relative_to(root))
-        for package in ("agent", "recovery_kits")
-        for path in (root / package).rglob("*.py")
-        if call.search(path.read_text())
+        path.removeprefix("agent/")
+        for path, source in sources.items()
+        if path.startswith(COMMAND_PACKAGES) and path not in agent_files
+        if "sleep" in source and sleeps_in_loop(source)
     }
+    # The demo and the lab check drive whole hosts from outside.
+    commands = {name for name in found if not name.startswith(("cli/demo/", "cli/lab/"))}
+    assert commands == {"terminal/waiting/polling.py", *OTHER_LOOPS}, "Wait with `Waiter` from polling.py."
+
+
+def test_agent_starts_threads_and_processes_only_off_the_event_loop(
+    sources: dict[str, str], agent_files: set[str]
+) -> None:
+    """These calls block their caller. `threads` and `spawner` in `agent.system` replace them."""
+    call = re.compile(r"\b(Thread|ThreadPoolExecutor|Popen|subprocess\.run|create_subprocess_\w+)\(")
     assert {
-        path for path in found if not path.startswith(("agent/cli", "agent/console", "agent/doctor"))
+        path
+        for path, source in sources.items()
+        if path in agent_files or not path.startswith((*COMMAND_PACKAGES, "agent/console", "agent/doctor"))
+        if call.search(source)
     } == {
         "agent/system/threads.py",
         "agent/system/log.py",  # This thread starts before the event loop.
-        "agent/runtime/comparison/usage.py",  # Only the CLI starts this thread.
-        "agent/services/hosts/system.py",  # This module and the next one spawn in worker threads.
+        "agent/readiness/comparison/usage.py",  # Only the CLI starts this thread.
+        "agent/guided/hosts/system.py",  # This module and the next one spawn in worker threads.
         "recovery_kits/mirror/fine/wrappers.py",
     }
+
+
+def test_agent_process_never_imports_the_terminal(agent_files: set[str]) -> None:
+    assert "agent/server/main.py" in agent_files
+    assert [path for path in agent_files if path.startswith(("agent/terminal/", "agent/cli/"))] == []
+
+
+def test_only_the_command_line_imports_argparse(imports_with_types: list[Import]) -> None:
+    """A procedure takes typed options, so that it can be called without a command line."""
+    importers = {edge.importer for edge in imports_with_types if edge.target == "argparse"}
+    assert [name for name in importers if not is_within(name, "agent.cli")] == []
+
+
+def test_no_subcommand_forges_a_command_line(sources: dict[str, str]) -> None:
+    assert [path for path, source in sources.items() if "argparse" in source and "Namespace(" in source] == []
+
+
+def test_no_directory_of_the_agent_has_dozens_of_modules() -> None:
+    sizes = Counter(str(path.parent.relative_to(ROOT)) for path in (ROOT / "agent").rglob("*.py"))
+    assert {name: size for name, size in sizes.items() if size > MAX_MODULES} == {}
+
+
+@pytest.mark.parametrize("package", sorted(path.parent.name for path in ROOT.glob("agent/*/__init__.py")))
+def test_package_is_described_and_has_a_directory_of_tests(package: str) -> None:
+    assert ast.get_docstring(ast.parse((ROOT / "agent" / package / "__init__.py").read_text()))
+    assert f"| `{package}` |" in (ROOT / "docs/development/architecture.md").read_text()
+    assert list((ROOT / "tests" / package).rglob("test_*.py"))
 
 
 @dataclass(frozen=True)
@@ -438,27 +484,27 @@ class Home:
     others: tuple[str, ...] = ()  # The files in which the pattern serves another purpose.
 
 
-PROCFS = "agent/system/procfs.py"
-UNIT_PROPERTIES = "agent/system/unit_properties.py"
+PROCFS = "agent/system/processes/procfs.py"
+UNIT_PROPERTIES = "agent/system/systemd/unit_properties.py"
 HOMES = {
     "hash of a compared file": Home(
         r"hashlib\.file_digest\(|\.shared_part\(",
-        "agent/runtime/comparison/file_facts.py",
+        "agent/readiness/comparison/file_facts.py",
         others=(
-            "agent/runtime/comparison/packages.py",  # It verifies a package's own checksums.
-            "agent/services/config_files/follow/bindings.py",
-            "agent/cli/common/config_files.py",
+            "agent/readiness/comparison/packages.py",  # It verifies a package's own checksums.
+            "agent/readiness/follow/bindings.py",
+            "agent/terminal/config_files.py",
         ),
     ),
     "expiry of a compared file": Home(
         r"\bparse_certificates\(",
-        "agent/runtime/comparison/file_rules.py",
-        others=("agent/system/pem.py", "recovery_kits/haproxy/certificates/pem.py"),
+        "agent/readiness/comparison/file_rules.py",
+        others=("agent/system/files/pem.py", "recovery_kits/haproxy/certificates/pem.py"),
     ),
     "checks before a move": Home(
         r"\bTargetChecks\.|moves\.check_(target|outage|findings)\b",
-        "agent/runtime/planned_moves.py",
-        others=("agent/runtime/move_targets.py",),  # It implements the checks of the target.
+        "agent/moves/planned_moves.py",
+        others=("agent/moves/move_targets.py",),  # It implements the checks of the target.
     ),
     "/proc/PID/stat": Home(r"""rpartition\(b?"\) ?"\)|/proc/[^"\n]*/stat\"""", PROCFS),
     "/proc/PID/comm": Home(
@@ -483,10 +529,10 @@ HOMES = {
     ),
     "formats of durations": Home(
         r"def _?format_(seconds|length|\w+_ms|time_left)\(|:\.0f\} min|divmod\(.*, 60\)",
-        "agent/core/durations.py",
+        "agent/core/text/durations.py",
     ),
     "command that runs kage": Home(
-        r'def _?kage_command\(|"-m",\s+"agent\.|sys\.flags\.isolated', "agent/system/programs.py"
+        r'def _?kage_command\(|"-m",\s+"agent\.|sys\.flags\.isolated', "agent/system/processes/programs.py"
     ),
 }
 
@@ -506,6 +552,6 @@ def test_rule_is_implemented_in_one_module(rule: str, sources: dict[str, str]) -
 
 
 def test_copying_of_files_does_not_import_the_readiness_check(imports_with_types: list[Import]) -> None:
-    importers = {edge.importer for edge in imports_with_types if edge.target == "agent.runtime.readiness"}
+    importers = {edge.importer for edge in imports_with_types if edge.target == "agent.readiness.checker"}
     assert importers
-    assert [name for name in importers if is_within(name, "agent.services.config_files")] == []
+    assert [name for name in importers if is_within(name, "agent.readiness.files")] == []

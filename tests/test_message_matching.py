@@ -1,7 +1,7 @@
 """Checks that the product takes no decision from the wording of its own messages, and tests that check.
 
 A message can be reworded or translated, so whatever a program must recognize has a code, a phrase id or a
-field. Only `agent.core.legacy_text` reads sentences, because earlier releases have stored nothing else.
+field. Only `agent.core.text.legacy_text` reads sentences, because earlier releases have stored nothing else.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ EXCEPTIONS = {
     # This is HTTP's reason phrase.
     "agent/api/client.py": {"body.error.endswith(': Not Found')"},
     # These find a text that the same module has inserted.
-    "agent/services/drill_cleanup.py": {"undo.reason in why"},
+    "agent/services/drills/cleanup.py": {"undo.reason in why"},
     "agent/cli/lab/check.py": {"error.endswith(INTERRUPTED)"},
     # These avoid printing a name or an option twice.
     "agent/api/reports/balancers.py": {"error.startswith(f'{node} ')"},
-    "agent/api/analysis/mirror_warnings.py": {"disk.why.startswith((f'{disk.path} ', f'{disk.path}:'))"},
+    "agent/health/mirror_warnings.py": {"disk.why.startswith((f'{disk.path} ', f'{disk.path}:'))"},
     "agent/cli/operate/leave.py": {"'--force' in reason"},
 }
 
@@ -69,9 +69,9 @@ def message_searches(source: str) -> Iterator[str]:
 def test_only_legacy_text_searches_messages() -> None:
     paths = (path for package in ("agent", "recovery_kits") for path in (ROOT / package).rglob("*.py"))
     found = {str(path.relative_to(ROOT)): set(message_searches(path.read_text())) for path in paths}
-    del found["agent/core/legacy_text.py"]
+    del found["agent/core/text/legacy_text.py"]
     assert {path: searches for path, searches in found.items() if searches} == EXCEPTIONS, (
-        "Give the message a code or a field. Only agent.core.legacy_text may read sentences."
+        "Give the message a code or a field. Only agent.core.text.legacy_text may read sentences."
     )
 
 

@@ -13,19 +13,19 @@ from unittest.mock import Mock
 
 import pytest
 
-from agent.cli.common import jobs
-from agent.cli.guided.protect import engines
-from agent.cli.guided.protect.tree_copy import TreeCopy, merge
-from agent.cli.guided.restore.exchange import Exchange, Journal
-from agent.cli.guided.steps import StepError
-from agent.cli.guided.unprotect import data, moved_database
-from agent.executor.restore_gate import MARKER, WORK_DIRECTORY
+from agent.backups.restore.exchange import Exchange, Journal
+from agent.executor.starts.restore_gate import MARKER, WORK_DIRECTORY
+from agent.guided import jobs
+from agent.guided.hosts import directories, system
+from agent.guided.hosts.tree_copy import TreeCopy, merge
+from agent.guided.steps import StepError
+from agent.health.diagnosis import logs
 from agent.process.runner import Runner
-from agent.runtime.comparison.file_facts import read_facts
-from agent.runtime.comparison.links import find_included_files, read_settings
-from agent.services.diagnosis import logs
-from agent.services.hosts import directories, system
-from agent.system.pem import converted_pem
+from agent.protect.inspection import engines
+from agent.protect.unprotect import data, moved_database
+from agent.readiness.comparison.file_facts import read_facts
+from agent.readiness.comparison.links import find_included_files, read_settings
+from agent.system.files.pem import converted_pem
 from recovery_kits.filesystem import kit as filesystem
 from recovery_kits.haproxy.certificates import pem
 from recovery_kits.linux.script_checks import script_findings

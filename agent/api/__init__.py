@@ -1,1 +1,4 @@
-"""The agent's HTTP API on a Unix socket, with the report types that the CLI and the web console display."""
+"""The contract of the agent's HTTP API: its reports, requests, errors and typed client.
+
+`agent.server` implements the API. Start at `client`, which has one method for each route.
+"""

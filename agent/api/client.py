@@ -18,8 +18,9 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
-from agent.api.analysis.event_filter import HistoryQuery
 from agent.api.errors import AgentTimeoutError, ApiError, NotOffered, Unreachable
+from agent.api.event_filter import HistoryQuery
+from agent.api.guest_view import filter_report
 from agent.api.reports import (
     AnswerReport,
     AvailabilityReport,
@@ -46,20 +47,19 @@ from agent.api.reports.balancers import PoolReport
 from agent.api.reports.commands import BystandersReport, SequenceReport, SwitchoverReport
 from agent.api.reports.evidence import Evidence, EvidenceReport
 from agent.api.reports.mirrors import MirrorReport
+from agent.api.reports.operation_record import OperationRecord
+from agent.api.reports.pools import PoolShown
+from agent.api.requests import files as config_files
+from agent.api.requests import hosts
 from agent.api.transport.caller import caller_headers
 from agent.decoding import decode_json
-from agent.pools.reports import PoolShown
-from agent.pools.start_order import Together
-from agent.services.config_files import messages as config_files
-from agent.services.hosts import messages as hosts
-from agent.system import procfs
-from agent.system.guest_view import filter_report
-from agent.system.instance_lock import is_restarting
-from agent.system.operation_record import OperationRecord
+from agent.plan.pools.start_order import Together
+from agent.system.files.instance_lock import is_restarting
+from agent.system.processes import procfs
 from agent.system.withholding import Withheld, find_withheld
 
 if TYPE_CHECKING:
-    from agent.services.config_files.follow.messages import Preview, PreviewRequest
+    from agent.api.requests.follow import Preview, PreviewRequest
 
 T = TypeVar("T")
 
@@ -212,7 +212,7 @@ class AgentClient:
     def preview_files(self, node: str, request: PreviewRequest) -> Preview:
         """Have `node` describe or judge settings."""
         # That module imports asyncio, which would slow down the start of every command.
-        from agent.services.config_files.follow import messages as following  # noqa: PLC0415
+        from agent.api.requests import follow as following  # noqa: PLC0415
 
         client = copy.copy(self)
         client._timeout_s += following.TIMEOUT_S  # noqa: SLF001
@@ -633,7 +633,7 @@ def _path_segment(name: str) -> str:
 
 
 def _is_locked(directory: Path) -> bool:
-    """Return whether an agent holds the instance lock (`agent.system.instance_lock`) on `directory`.
+    """Return whether an agent holds the instance lock (`agent.system.files.instance_lock`) on `directory`.
 
     The lock is looked up in /proc/locks, because trying to acquire it could prevent an agent from starting.
     """

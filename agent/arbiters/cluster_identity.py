@@ -28,7 +28,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.config.model import Config
-from agent.core.phrases import Phrase, message
+from agent.core.text.phrases import Phrase, message
 from agent.decoding import decode_json
 
 COLLISION_TURNS = 2  # This many alternating writes prove that both clusters are running.

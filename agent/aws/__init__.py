@@ -1,5 +1,7 @@
 """AWS access for the agent and its kits: a session with bounded time and threads, classified errors, and the
 identity of this EC2 instance.
+
+Start at `session`.
 """
 
 from agent.aws.errors import AwsError, AwsFault

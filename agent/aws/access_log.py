@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from agent.api.reports import aws_access
+from agent.api.reports.aws_access import AccessFailure
 from agent.aws.errors import SCP_REMEDY, UNAUTHORIZED_CODES, AwsError, AwsFault
-from agent.system import aws_access
-from agent.system.aws_access import AccessFailure
 
 _KINDS = {
     AwsFault.AUTH: aws_access.NO_CREDENTIALS,

@@ -13,10 +13,10 @@ from io import TextIOWrapper
 from pathlib import Path
 
 from agent.api.errors import ApiError, Unreachable
-from agent.cli import exits
 from agent.cli.common.requirements import unmet_requirement
 from agent.cli.parser import parse_arguments
-from agent.system.environment_file import read_variables, select_variables
+from agent.system.systemd.environment_file import read_variables, select_variables
+from agent.terminal import exits
 
 # The handlers that can make the agent unmount a filesystem, which terminates every process that is in it.
 _STOPPING_HANDLERS = (
@@ -82,9 +82,9 @@ def _parse(arguments: Sequence[str]) -> Namespace:
         return parse_arguments(arguments)
     except SystemExit as exit_:
         if isinstance(exit_.__context__, ArgumentError):
-            from agent.cli.guided.recording import record_malformed  # noqa: PLC0415 (rarely needed)
+            from agent.guided.recording import record_malformed  # noqa: PLC0415 (rarely needed)
 
-            record_malformed(exit_.__context__)
+            record_malformed(exit_.__context__.argument_name or "", exit_.__context__.message)
         raise
 
 
@@ -140,7 +140,7 @@ def _report_undecodable(text: str, hint: str) -> int:
 
 
 def _report_error(text: str, hint: str, code: int) -> int:
-    from agent.cli.ui.terminal import print_error  # noqa: PLC0415 (a lazy import keeps startup fast)
+    from agent.terminal.output import print_error  # noqa: PLC0415 (a lazy import keeps startup fast)
 
     print_error(text, hint)
     return code

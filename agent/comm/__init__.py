@@ -1,1 +1,4 @@
-"""Encrypted transport between nodes: heartbeats over UDP on every comm path, and messages over TCP."""
+"""Encrypted transport between nodes: heartbeats over UDP on every comm path, and messages over TCP.
+
+Start at `comm`. The services call their peers through `rpc`.
+"""

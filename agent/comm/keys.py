@@ -33,8 +33,8 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from agent.core.ids import NodeId
-from agent.system.atomic_file import create_file, replace_file
-from agent.system.memory import disable_core_dumps
+from agent.system.files.atomic_file import create_file, replace_file
+from agent.system.processes.memory import disable_core_dumps
 from agent.system.text import decode_text, shell_word
 
 KEY_BYTES = 32

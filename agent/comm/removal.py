@@ -6,7 +6,7 @@ A notice is encrypted like a heartbeat. Its body is a map, so an older agent dro
 Invariants:
 - Only an authentic heartbeat is answered, at most once per heartbeat interval, node and comm path.
 - A notice states how often the sender's `cluster.replaced` lists the receiver. The node's current host
-  lists at least as many, and ignores the notice (`agent.core.policy.removal`).
+  lists at least as many, and ignores the notice (`agent.core.policy.planned.removal`).
 - A notice is valid only for the incarnation whose heartbeat it answers. A replayed notice therefore cannot
   retire a member of a cluster that was rebuilt with the same key and an empty `cluster.replaced`.
 """

@@ -3,6 +3,8 @@
 The package exports `load` and `parse` lazily, because recovery kits import it only for `errors.BadParameter`.
 For backward compatibility, `load` is both a submodule and a callable: one release exported the function and
 another the module.
+
+Start at `tables`, which declares the keys, and then read `load`.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ from agent.config.layout import find_tables
 from agent.config.resolve.resources import Kits
 from agent.config.toml.editor import ConfigEditError, TomlEditor
 from agent.config.toml.positions import KeyPath, show_key
-from agent.core.phrases import Phrase, message
+from agent.core.text.phrases import Phrase, message
 
 _RELATIONS = ("after", "waits_for", "avoid")
 # These lists describe the resources of a hierarchy, and therefore move with them.

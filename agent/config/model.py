@@ -23,7 +23,7 @@ from agent.config.toml.host_port import HostPort
 from agent.core.enums import OnAuthorityLost
 from agent.core.ids import HierarchyId, NodeId, PathId, Tag
 from agent.core.model import Cluster
-from agent.pools.model import PoolSpec
+from agent.plan.pools.model import PoolSpec
 
 Address = IPv4Address | IPv6Address
 SelfFenceMeans = Literal["command", "reboot", "poweroff"]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from agent.pools.gateways import TUNNEL_PORT
+from agent.plan.pools.gateways import TUNNEL_PORT
 
 CLUSTER_PORT, MIRROR_PORT = 7400, 10_809
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from agent.api.reports import AnswerReport, DrillReport, PlanWanted
 from agent.decoding import decode_json
-from agent.system.programs import KAGE_COMMAND
+from agent.system.processes.programs import KAGE_COMMAND
 
 
 class DrillRunner:

@@ -15,8 +15,8 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
 
+from agent.api.guest_view import filter_report
 from agent.console.upstream import ServerSentEvent, Upstream
-from agent.system.guest_view import filter_report
 
 RECONNECT_DELAY_S = 0.5  # The delay before reconnecting to the agent.
 EVENT_BUFFER_SIZE = 100

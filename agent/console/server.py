@@ -32,6 +32,7 @@ from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from agent import i18n
+from agent.api.guest_view import filter_report
 from agent.api.reports import ConsoleReport, ConsoleUser, ConsoleWeb, PlanWanted
 from agent.api.transport import tokens
 from agent.api.transport.listener import Certificate, run
@@ -54,9 +55,8 @@ from agent.console.login import Credentials, LoginLimiter
 from agent.console.ports import HOST, console_port
 from agent.console.upstream import SETTINGS, Upstream
 from agent.decoding import decode_json
-from agent.system import procfs
-from agent.system.guest_view import filter_report
-from agent.system.pem import openssl_path
+from agent.system.files.pem import openssl_path
+from agent.system.processes import procfs
 
 # The settings list the keys, users and sign-outs, so their age bounds how long revoked access lasts.
 SETTINGS_REFRESH_INTERVAL_S = 30.0

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from agent.core.effects import Kind
 from agent.core.ids import HierarchyId, Tag
-from agent.core.phrases import Text
+from agent.core.text.phrases import Text
 
 
 @dataclass(frozen=True)

@@ -11,10 +11,10 @@ from agent.core.authority.election import initial_election_state
 from agent.core.authority.liveness_based import LivenessBased
 from agent.core.authority.quorum import QuorumBased
 from agent.core.authority.state import ElectionState
-from agent.core.deadlines import Deadlines
 from agent.core.effects import CancelAction, DurableState, Effect, PeerVersion
 from agent.core.enums import Fencing, PeerStanding, Quorum
 from agent.core.ids import FOREVER, NEVER, ActionId, HierarchyId, Instant, NodeId, Tag, later
+from agent.core.incremental.deadlines import Deadlines
 from agent.core.initial_state import first_register, new_hierarchy_state
 from agent.core.liveness import Liveness
 from agent.core.messages import HierarchyReport, Register, Report, VoteRecord
@@ -451,7 +451,8 @@ class NodeContext:
         return register.owner == self.state.me and register.unattended
 
     def is_lease_exempt(self, name: HierarchyId) -> bool:
-        """Return whether the hierarchy is unattended or pinned (`policy.departure`), and needs no lease.
+        """Return whether the hierarchy is unattended or pinned (`policy.planned.departure`), and needs no
+        lease.
 
         This applies if the peers agreed to the unattended mark, or if no self-fence timer was running when
         this agent started.

@@ -11,7 +11,6 @@ from typing import assert_never
 
 from agent.core import identity_conflicts, peer_versions
 from agent.core.admin.routing import handle_command, handle_forward, handle_kit_response, handle_reply
-from agent.core.changes import mark_affected
 from agent.core.context import NodeContext
 from agent.core.effects import Effect, Kind, Severity, notify
 from agent.core.enums import Fault, Outcome
@@ -55,29 +54,20 @@ from agent.core.events import (
     Tick,
     Tracked,
 )
+from agent.core.incremental.changes import mark_affected
 from agent.core.messages import Forward, Reply, VoteReply, VoteRequest
-from agent.core.phrases import message
-from agent.core.policy import (
-    generations,
-    in_sync_set,
-    maintenance,
-    maintenance_timers,
-    planned_work,
-    preconditions,
-    reachability,
-    readiness,
-    removal,
-    rollback,
-    shared_faults,
-    shutdown,
-    tracking,
-)
-from agent.core.policy.failover import recheck_changed_resources
+from agent.core.policy.failures import shared_faults, tracking
+from agent.core.policy.failures.failover import recheck_changed_resources
+from agent.core.policy.moves import reachability, rollback
+from agent.core.policy.ownership import preconditions, readiness
+from agent.core.policy.planned import maintenance, maintenance_timers, planned_work, removal, shutdown
 from agent.core.policy.reconcile import restart_in_place
+from agent.core.policy.replicas import generations, in_sync_set
 from agent.core.resources import standby_probes
 from agent.core.resources.action_results import apply_result
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Goal, ResourceRecord, RunHistory
+from agent.core.text.phrases import message
 
 
 def dispatch_event(context: NodeContext, event: Event) -> list[Effect]:  # noqa: C901, PLR0912, PLR0915 (one case each)

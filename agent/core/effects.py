@@ -17,8 +17,8 @@ from agent.core.enums import Action, Outcome, Reason
 from agent.core.ids import ActionId, HierarchyId, Instant, NodeId, RequestId, Tag
 from agent.core.messages import ArbiterRecord, Definition, Maintenance, Message, Register, Report, VoteRecord
 from agent.core.model import FIRST_VOTERS, Removal, VoterList
-from agent.core.phrases import Phrase, Text
 from agent.core.protocol_version import OLDEST_SUPPORTED_VERSION
+from agent.core.text.phrases import Phrase, Text
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,7 +32,7 @@ class Failure:
     # True if nothing failed: the hierarchy moved to a node that reaches more targets, or an operator moved it
     # to one that reaches fewer
     yielded: bool = False
-    responded: bool = False  # whether the resource still responded; see `policy.shared_faults`
+    responded: bool = False  # whether the resource still responded; see `policy.failures.shared_faults`
     output: str | None = None  # None if release 0.7.0 or earlier has stored the record
 
 
@@ -59,7 +59,7 @@ class PeerVersion:
 
 @dataclass(frozen=True)
 class MaintenanceTimer:
-    """This node's timer for one active maintenance record. See `agent.core.policy.maintenance_timers`."""
+    """This node's timer for one active maintenance record. See `policy.planned.maintenance_timers`."""
 
     key: str
     since: Instant  # when the timer was set or, on disk, written
@@ -70,7 +70,10 @@ class MaintenanceTimer:
 
 @dataclass(frozen=True, kw_only=True)
 class KnownDefinition:
-    """The last version of a hierarchy that this node's configuration matched. See `policy.definitions`."""
+    """The last version of a hierarchy that this node's configuration matched.
+
+    See `policy.ownership.definitions`.
+    """
 
     hierarchy: HierarchyId
     definition: Definition
@@ -98,7 +101,7 @@ class DurableState:
     stopped: tuple[Tag, ...] = ()  # resources that an operator stopped individually
     # The hierarchies that this node is stopping for an operator, each with the term of that command.
     pending_holds: tuple[tuple[HierarchyId, int], ...] = ()
-    # The planned moves from this node that are pending, each with its term; see `policy.handover`.
+    # The planned moves from this node that are pending, each with its term; see `policy.moves.handover`.
     handovers: tuple[tuple[HierarchyId, int], ...] = ()
     restarting: tuple[Tag, ...] = ()  # resources that an operator's restart may have stopped
     left_failed: tuple[Tag, ...] = ()  # failed resources that are only reported, and not restarted
@@ -176,7 +179,7 @@ class StartAction:
     action: Action
     limit_ms: int
     most_ms: int = 0  # maximum total time; if it does not exceed `limit_ms`, progress extends nothing
-    # Whether this restore follows a move that can be undone; see `policy.rollback`.
+    # Whether this restore follows a move that can be undone; see `policy.moves.rollback`.
     after_optional_move: bool = False
     gate: CheckGate | None = None  # For a check. If it is skipped, its result is `inferred`.
 
@@ -232,7 +235,7 @@ class Severity(Enum):
 
 @dataclass(frozen=True)
 class Lasting:
-    """The course of a fault that is an active condition until it ends. See `agent.system.conditions`."""
+    """The course of a fault that is an active condition until it ends. See `agent.notify.conditions`."""
 
     severity: Severity = Severity.ALARM  # the severity of the event that reports its start
     health: Literal["healthy", "degraded", "unknown", "down"] = "degraded"  # the health state that it causes

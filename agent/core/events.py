@@ -93,7 +93,7 @@ class ActionFinished:
     lingers: bool = False  # Whether part of an action of this resource could not be killed, and still runs.
     failing_ms: int = 0  # For a failed check: the time since the first of the failed or hung attempts began.
     inferred: bool = False  # Whether the check did not run because of its `CheckGate`. It is then never OK.
-    output: str = ""  # The output that explains `detail`. See `agent.core.output`.
+    output: str = ""  # The output that explains `detail`. See `agent.core.text.output`.
 
 
 @dataclass(frozen=True)
@@ -169,7 +169,7 @@ class SelfFenceTimersReady:
     at: Instant
     # True if there is a watchdog, or the guardian may still have a deadline from the previous run
     is_counting: bool
-    # Unattended registers that the previous run recorded; see `policy.shutdown`.
+    # Unattended registers that the previous run recorded; see `policy.planned.shutdown`.
     left_running: tuple[Register, ...] = ()
     watchdog_ms: int = 0  # the watchdog's minimum timeout; 0 if there is no watchdog
 
@@ -391,7 +391,7 @@ BatchedEvent = (
 
 @dataclass(frozen=True)
 class Batch:
-    """Events that the core applies in order at `at`, before it decides once. See `agent.core.batching`."""
+    """Events that the core applies in order at `at`, before it decides once. See `incremental.batching`."""
 
     at: Instant
     events: tuple[BatchedEvent, ...]

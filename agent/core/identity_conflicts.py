@@ -11,7 +11,7 @@ Invariants:
 - A node does not take over a hierarchy that it defines differently from the last owner, for example with
   another disk.
 - Other differences between configurations neither move nor stop anything. A node that missed a change is
-  handled by `policy.definitions`.
+  handled by `policy.ownership.definitions`.
 """
 
 from __future__ import annotations
@@ -26,12 +26,15 @@ from agent.core.enums import RUNS, PeerStanding, Quorum
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import HierarchyReport, Report
 from agent.core.model import Cluster, Hierarchy, Thing
-from agent.core.phrases import Phrase, message
 from agent.core.state import NodeState, PeerState
+from agent.core.text.phrases import Phrase, message
 
 
 class LocalDefinition(NamedTuple):
-    """The objects that a hierarchy manages in this node's configuration. See `policy.definitions`."""
+    """The objects that a hierarchy manages in this node's configuration.
+
+    See `policy.ownership.definitions`.
+    """
 
     objects: tuple[str, ...]  # the sorted fingerprints of each object together with its kit
     digest: str

@@ -8,14 +8,14 @@
 
 from __future__ import annotations
 
-from agent.core.deadlines import Deadlines
 from agent.core.effects import Effect, Kind, Severity, notify
 from agent.core.enums import PathState, PeerStanding
 from agent.core.events import HeartbeatHeard, PeerLeft, ReportHeard
 from agent.core.ids import FOREVER, NEVER, Instant, NodeId, PathId, later
+from agent.core.incremental.deadlines import Deadlines
 from agent.core.model import Cluster
-from agent.core.phrases import message
 from agent.core.state import PathRecord, PeerState
+from agent.core.text.phrases import message
 
 
 def initial_peers(cluster: Cluster, me: NodeId, at: Instant) -> dict[NodeId, PeerState]:

@@ -11,14 +11,14 @@ from dataclasses import dataclass
 from agent.core.enums import Action, Holds, Phase, ReadinessState, Reason, ResourceState
 from agent.core.ids import HierarchyId, NodeId, RequestId, Tag
 from agent.core.model import FIRST_VOTERS, VoterList
-from agent.core.phrases import Phrase
+from agent.core.text.phrases import Phrase
 
 MAX_REASON_LENGTH = 200  # characters
 
 
 @dataclass(frozen=True, kw_only=True)
 class Definition:
-    """The version of the set of objects that a hierarchy manages. See `agent.core.policy.definitions`."""
+    """The version of the set of objects that a hierarchy manages. See `policy.ownership.definitions`."""
 
     version: int  # incremented at each change that drops an object
     origin: str  # the digest when the version was created; it distinguishes concurrent changes
@@ -27,7 +27,7 @@ class Definition:
 
 @dataclass(frozen=True, kw_only=True)
 class Generation:
-    """A point in the history of one resource's replicated data. See `agent.core.policy.generations`."""
+    """A point in the history of one resource's replicated data. See `policy.replicas.generations`."""
 
     tag: Tag
     origin: str  # distinguishes the data from that of an earlier resource with the same tag
@@ -69,7 +69,7 @@ class VoteRecord:
 
 @dataclass(frozen=True, kw_only=True)
 class Maintenance:
-    """A maintenance period for one hierarchy or one node. See `agent.core.policy.maintenance`."""
+    """A maintenance period for one hierarchy or one node. See `agent.core.policy.planned.maintenance`."""
 
     hierarchy: HierarchyId | None = None
     node: NodeId | None = None
@@ -80,12 +80,14 @@ class Maintenance:
     moves: bool = False  # whether the node's hierarchies move to other nodes
     announced: bool = False  # whether the node started it itself, for an event that AWS scheduled
     number: int = 0  # sequence number: one more than the highest that node `by` knew
-    by: NodeId | None = None  # the node that received the command; see also `policy.maintenance_renewal`
+    by: NodeId | None = (
+        None  # the node that received the command; see also `policy.planned.maintenance_renewal`
+    )
 
 
 @dataclass(frozen=True, kw_only=True)
 class MaintenanceTimeLeft:
-    """The time that remains of a maintenance period. See `agent.core.policy.maintenance_timers`."""
+    """The time that remains of a maintenance period. See `agent.core.policy.planned.maintenance_timers`."""
 
     key: str
     left_ms: int  # at some instant before the report was sent; 0 if the timer has expired
@@ -159,7 +161,7 @@ class ReplicaReport:
 class ReachabilityReport:
     """The number of a hierarchy's network targets, such as backends, that a node can reach.
 
-    See `agent.core.policy.reachability`.
+    See `agent.core.policy.moves.reachability`.
     """
 
     reached: int
@@ -211,7 +213,7 @@ class HierarchyReport:
     restart: RestartReport | None = None  # the latest restart that an operator requested from this owner
     shared_tag: Tag | None = None  # a resource that fails on this owner as it did on other nodes
     shared_on: tuple[NodeId, ...] = ()  # all the nodes on which that resource has failed
-    degraded_on: NodeId | None = None  # see `agent.core.policy.shared_faults`
+    degraded_on: NodeId | None = None  # see `agent.core.policy.failures.shared_faults`
     responded: bool = False  # whether the node is ineligible only because a resource responded with errors
 
 
@@ -223,7 +225,7 @@ class ClientPathReport:
     host: str
     port: int
     owner: NodeId  # the node that ran the resource during the probes
-    result: str  # see `agent.runtime.client_paths.monitor`
+    result: str  # see `agent.moves.client_paths.monitor`
     why: str = ""
     returns_to: NodeId | None = None  # set by the owner while a failed path may reverse the last move
     is_local: bool = False  # set by the owner if an unverified port serves only its own node
@@ -246,7 +248,9 @@ class Report:
     stopping: bool = False  # the agent is about to stop
     departing: bool = False  # the host is shutting down, or `kage leave` has run on it
     store_failed: bool = False  # the node cannot write its state to disk
-    dismissed: tuple[NodeId, ...] = ()  # stopping peers that the node can spare; see `policy.departure`
+    dismissed: tuple[
+        NodeId, ...
+    ] = ()  # stopping peers that the node can spare; see `policy.planned.departure`
     client_paths: tuple[ClientPathReport, ...] = ()
 
 

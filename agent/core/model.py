@@ -67,7 +67,7 @@ class Resource:
     # Whether only a health check monitors the resource. That check cannot tell on which node it is running.
     health_check_only: bool = False
     tracked: bool = (
-        False  # whether its health check determines each node's eligibility; see `policy.tracking`
+        False  # whether its health check determines each node's eligibility; see `policy.failures.tracking`
     )
     # Whether a start and a planned stop may outlast their timeouts; see `agent.executor.overtime`.
     may_prolong_start: bool = False
@@ -142,7 +142,7 @@ class Hierarchy:
     # resource counts.
     applications: tuple[Tag, ...] = ()
     waits_for: tuple[HierarchyId, ...] = ()  # started before and stopped after it; see `policy.ordering`
-    avoid: tuple[HierarchyId, ...] = ()  # preferably run on other nodes; see `policy.avoidance`
+    avoid: tuple[HierarchyId, ...] = ()  # preferably run on other nodes; see `policy.ownership.avoidance`
 
     def rank(self, node: NodeId) -> int:
         """Return the position of `node` in the priority order, where 0 is the highest priority."""
@@ -197,7 +197,7 @@ FIRST_VOTERS = VoterList()
 
 @dataclass(frozen=True, kw_only=True)
 class Removal:
-    """A peer's notice that this host no longer belongs to the cluster. See `policy.removal`."""
+    """A peer's notice that this host no longer belongs to the cluster. See `policy.planned.removal`."""
 
     peer: NodeId
     count: int  # how often the peer's `cluster.replaced` lists this node

@@ -19,7 +19,6 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from agent.core.admin.routing import expire_forwarded
-from agent.core.changes import shared_inputs
 from agent.core.context import NodeContext
 from agent.core.dispatch import dispatch_event
 from agent.core.effects import (
@@ -38,30 +37,24 @@ from agent.core.effects import (
 from agent.core.enums import PeerStanding
 from agent.core.events import ActionFinished, Event, HeartbeatHeard, Tick
 from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, later
+from agent.core.incremental.changes import shared_inputs
 from agent.core.initial_state import new_state
 from agent.core.messages import HierarchyReport
 from agent.core.model import Cluster
-from agent.core.phrases import message
-from agent.core.policy import (
-    definitions,
-    departure,
-    handover,
-    in_sync_set,
-    maintenance,
-    manual_fence,
-    preconditions,
-    reachability,
-    removal,
-    stop_failure,
-    strays,
-)
-from agent.core.policy.failover import clear_failures, review_failures
+from agent.core.policy import strays
+from agent.core.policy.failures import stop_failure
+from agent.core.policy.failures.failover import clear_failures, review_failures
+from agent.core.policy.moves import handover, reachability
+from agent.core.policy.ownership import definitions, manual_fence, preconditions
+from agent.core.policy.planned import departure, maintenance, removal
+from agent.core.policy.planned.shutdown import clear_initial_deadline, may_say_goodbye, warn_of_awaited_owners
 from agent.core.policy.reconcile import reconcile, reconcile_stopping
-from agent.core.policy.shutdown import clear_initial_deadline, may_say_goodbye, warn_of_awaited_owners
+from agent.core.policy.replicas import in_sync_set
 from agent.core.protocol_version import CURRENT_VERSION, downgrade, downgrade_message
 from agent.core.reporting import build_hierarchy_report, build_report
 from agent.core.resources import restart
 from agent.core.state import NodeState
+from agent.core.text.phrases import message
 
 # A gap between steps of more than this many heartbeat intervals means that this node was paused.
 PAUSE_INTERVALS = 3

@@ -21,9 +21,9 @@ from agent.core.context import NodeContext
 from agent.core.effects import Effect, Kind, Severity, notify
 from agent.core.events import HeartbeatHeard
 from agent.core.ids import NodeId
-from agent.core.phrases import Phrase, Text, message
 from agent.core.protocol_version import OLDEST_SUPPORTED_VERSION
 from agent.core.state import PeerState
+from agent.core.text.phrases import Phrase, Text, message
 
 TOO_OLD = "its release is too old for this cluster; upgrade it"
 

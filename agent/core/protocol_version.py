@@ -40,8 +40,10 @@ from agent.core.messages import (
 FIRST_VERSION = 1  # the version of a heartbeat that announces none
 CURRENT_VERSION = 8  # the version of this agent
 OLDEST_SUPPORTED_VERSION = 7  # the version of the previous release, the only other one that a cluster may mix
-OUTPUT_VERSION = 8  # the first version that keeps output out of its sentences (`agent.core.output`)
-RENEWAL_VERSION = 8  # the first version that renews expiring maintenance (`policy.maintenance_renewal`)
+OUTPUT_VERSION = 8  # the first version that keeps output out of its sentences (`agent.core.text.output`)
+RENEWAL_VERSION = (
+    8  # the first version that renews expiring maintenance (`policy.planned.maintenance_renewal`)
+)
 
 _T = TypeVar("_T")
 # Types that are the same in every version; they make up most of a report.

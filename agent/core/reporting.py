@@ -5,21 +5,17 @@ from __future__ import annotations
 from agent.core import identity_conflicts
 from agent.core.context import NodeContext
 from agent.core.ids import HierarchyId, Instant
-from agent.core.ineligibility import describe_briefly, shorten_values
 from agent.core.messages import HierarchyReport, Report
 from agent.core.model import VoterList
-from agent.core.policy import (
-    definitions,
-    generations,
-    maintenance_timers,
-    ordering,
-    planned_work,
-    reachability,
-    shared_faults,
-    strays,
-)
-from agent.core.policy.eligibility import active_failure, ineligibility
+from agent.core.policy import ordering, strays
+from agent.core.policy.failures import shared_faults
+from agent.core.policy.moves import reachability
+from agent.core.policy.ownership import definitions
+from agent.core.policy.ownership.eligibility import active_failure, ineligibility
+from agent.core.policy.planned import maintenance_timers, planned_work
+from agent.core.policy.replicas import generations
 from agent.core.policy.vote_count import arbiter_errors
+from agent.core.text.ineligibility import describe_briefly, shorten_values
 
 
 def build_report(

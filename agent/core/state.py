@@ -296,7 +296,7 @@ class StrayState:
 
 @dataclass
 class PlannedArrival:
-    """An optional move to this node that has not reached service yet. See `policy.rollback`."""
+    """An optional move to this node that has not reached service yet. See `policy.moves.rollback`."""
 
     origin: NodeId  # the previous owner
     first_attempts: dict[Tag, Instant] = field(default_factory=dict)  # when each restore was first started
@@ -305,7 +305,7 @@ class PlannedArrival:
 
 @dataclass
 class Handover:
-    """A planned move from this node whose target has not answered yet. See `policy.handover`."""
+    """A planned move from this node whose target has not answered yet. See `policy.moves.handover`."""
 
     term: int  # the term in which this node last gave the hierarchy up
     tried: tuple[NodeId, ...] = ()  # the nodes to which it has been handed
@@ -323,7 +323,7 @@ class PlannedLeave:
 
 @dataclass
 class Setback:
-    """The record of consecutive moves that did not help. See `policy.move_backoff`."""
+    """The record of consecutive moves that did not help. See `policy.moves.move_backoff`."""
 
     count: int
     until: Instant  # the end of the backoff
@@ -331,7 +331,10 @@ class Setback:
 
 @dataclass
 class MoveHistory:
-    """The outcome of the moves that this node started by its own decision. See `policy.move_backoff`."""
+    """The outcome of the moves that this node started by its own decision.
+
+    See `policy.moves.move_backoff`.
+    """
 
     setbacks: dict[NodeId, Setback] = field(default_factory=dict)
     on_trial: tuple[NodeId, ...] = ()
@@ -343,7 +346,7 @@ class MoveHistory:
 
 @dataclass
 class SharedFaultState:
-    """One node's knowledge of a fault that other nodes may share. See `policy.shared_faults`."""
+    """One node's knowledge of a fault that other nodes may share. See `policy.failures.shared_faults`."""
 
     degraded_on: NodeId | None = None  # the node on which the hierarchy became degraded, while it is
     began_here: bool = False  # whether that is this node
@@ -363,7 +366,7 @@ class HierarchyState:
     goal_since: Instant = NEVER
     arrived: bool = False  # whether the current goal has been reached once
     hands_off: bool = False  # whether the hierarchy is in maintenance
-    expiry_checked: str = ""  # the occasion of the latest checks for `policy.maintenance_renewal`
+    expiry_checked: str = ""  # the occasion of the latest checks for `policy.planned.maintenance_renewal`
     past: RunHistory = field(default_factory=RunHistory)
     unremoved: RemoveFailure | None = None
     ending: bool = False  # whether self-fencing has been ordered because of this hierarchy
@@ -381,7 +384,9 @@ class HierarchyState:
     candidacy: Candidacy = field(default_factory=Candidacy)
     better_since: Instant | None = None  # since when a node of higher priority has been eligible
     reach: ReachabilityReport | None = None  # the latest count of reachable targets from the local kits
-    readiness: ReadinessState | None = None  # None until this node has a result; see `policy.readiness`
+    readiness: ReadinessState | None = (
+        None  # None until this node has a result; see `policy.ownership.readiness`
+    )
     # Eligible nodes that reach more targets than this node, and since when.
     outreached: dict[NodeId, Instant] = field(default_factory=dict)
     harmless_by: Instant | None = None  # after authority is lost: the deadline for stopping all its resources
@@ -392,14 +397,18 @@ class HierarchyState:
     # This node's replicas, as last reported by the local kits.
     copies: dict[Tag, ReplicaReport] = field(default_factory=dict)
     strays: StrayState = field(default_factory=StrayState)
-    pinned: bool = False  # whether it is marked as unattended because voters left; see `policy.departure`
+    pinned: bool = (
+        False  # whether it is marked as unattended because voters left; see `policy.planned.departure`
+    )
     short_of_votes_since: Instant | None = None  # since when its lease has depended on a stopping voter
     order: OrderWait = field(default_factory=OrderWait)
     known_definition: KnownDefinition | None = None
     reported_superseded: bool = False  # whether the alarm about a missed configuration change is raised
     arrival: PlannedArrival | None = None
     handover: Handover | None = None
-    planned_start: bool = False  # whether the next or current start is planned; see `policy.planned_work`
+    planned_start: bool = (
+        False  # whether the next or current start is planned; see `policy.planned.planned_work`
+    )
     draining: bool = False  # only published; see `events.DrainChanged`
     moves: MoveHistory = field(default_factory=MoveHistory)
     shared_fault: SharedFaultState = field(default_factory=SharedFaultState)
@@ -528,7 +537,7 @@ class NodeState:
     watchdog_ms: int = 0  # the watchdog's minimum timeout; 0 if there is no watchdog
     # The deadline for a guardian that had none at startup; see `NodeContext.self_fence_deadline`.
     first_instant: Instant = NEVER
-    # Unattended hierarchies that need no lease; see `policy.shutdown`.
+    # Unattended hierarchies that need no lease; see `policy.planned.shutdown`.
     left_alone: tuple[HierarchyId, ...] = ()
     # The latest record for each hierarchy and node, including ended ones.
     maintenance: list[Maintenance] = field(default_factory=list)
@@ -541,7 +550,7 @@ class NodeState:
     stopped_at: Instant = NEVER  # when the agent was asked to exit, or has since finished a move
     said_goodbye: bool = False
     dismissed: tuple[NodeId, ...] = ()  # the stopping peers that this node no longer needs
-    client_paths: tuple[ClientPathReport, ...] = ()  # published, and read by `policy.handover`
+    client_paths: tuple[ClientPathReport, ...] = ()  # published, and read by `policy.moves.handover`
 
     @property
     def is_shutting_down(self) -> bool:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from agent.doctor.contract import FactUnavailableError
 from agent.system.package_hints import install_hint
-from agent.system.programs import find_program
+from agent.system.processes.programs import find_program
 from recovery_kits.linux.ruleset import Chains, parse_tables
 
 FIREWALLD = "firewalld"

@@ -28,8 +28,8 @@ from agent.doctor.contract import (
 from agent.fencing import reset_scope
 from agent.fencing.reset_scope import ResetScope
 from agent.fencing.self_fence import SYSRQ
-from agent.system.environment_file import environment_path, read_variables
-from agent.system.programs import find_program
+from agent.system.processes.programs import find_program
+from agent.system.systemd.environment_file import environment_path, read_variables
 from agent.system.text import shell_word
 
 _TIME_ERROR = 5  # The return value of adjtimex(2) for an unsynchronised clock.

@@ -17,9 +17,9 @@ import psutil
 from agent.config.model import Address, Config
 from agent.core.ids import NodeId
 from agent.doctor.contract import FactUnavailableError
-from agent.system.environment_file import environment_path, parse_variables
 from agent.system.package_hints import install_hint
-from agent.system.programs import find_program
+from agent.system.processes.programs import find_program
+from agent.system.systemd.environment_file import environment_path, parse_variables
 
 ENVIRONMENT_FILE = environment_path()
 RESOLV_CONF, RESOLVED_UPSTREAMS = Path("/etc/resolv.conf"), Path("/run/systemd/resolve/resolv.conf")

@@ -23,7 +23,7 @@ from pathlib import Path
 from agent.config.model import Config
 from agent.core.ids import NodeId
 from agent.doctor.contract import DoctorVerdict, FactUnavailableError, ok, warning
-from agent.system import leftovers
+from agent.system.files import leftovers
 from agent.system.text import shell_word
 from recovery_kits.filesystem.mounts import read_mounts
 from recovery_kits.systemd.guard import requires_mount

@@ -1,1 +1,4 @@
-"""Instantiates recovery kits and runs their actions and background tasks."""
+"""Instantiates recovery kits and runs their actions and background tasks.
+
+Start at `executor`, and then read `actions`.
+"""

@@ -24,16 +24,16 @@ from agent.core.enums import REMOVALS, Action, Fault, Health, Outcome
 from agent.core.events import ActionFinished
 from agent.core.ids import ActionId, Instant, Tag
 from agent.executor.activity import ActivityLog
-from agent.executor.exit_monitor import has_processes
+from agent.executor.checks.health_checks import HealthMonitor
+from agent.executor.checks.interruptions import Interruptions
+from agent.executor.checks.probe import Symptom
 from agent.executor.fault_injection import FaultInjector
-from agent.executor.health_checks import HealthMonitor
-from agent.executor.interruptions import Interruptions
 from agent.executor.kit_output import describe_for_log, separate_check, separate_error
 from agent.executor.overtime import END_WAIT, SAMPLES_PER_TIMEOUT, Overtime
-from agent.executor.probe import Symptom
-from agent.executor.start_watch import StartWatch
+from agent.executor.processes.exit_monitor import has_processes
+from agent.executor.starts.start_watch import StartWatch
 from agent.process.runner import ABANDONED
-from agent.system.spawner import count_pending_spawns, wait_for_cancelled_spawns
+from agent.system.processes.spawner import count_pending_spawns, wait_for_cancelled_spawns
 from recovery_kits.contract import Check, CommandFailed, Kit, KitError, Unanswered, WorksInPart
 from recovery_kits.linux.exhaustion import is_resource_exhaustion
 from recovery_kits.sdk.workload import ShowsWorkload

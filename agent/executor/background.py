@@ -26,14 +26,14 @@ from agent.core.context import NodeContext
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Action
 from agent.core.ids import Tag
-from agent.core.output import attach_output
-from agent.core.phrases import message
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Activity, Goal, ResourceRecord
-from agent.executor.health_checks import HealthMonitor
+from agent.core.text.output import attach_output
+from agent.core.text.phrases import message
+from agent.executor.checks.health_checks import HealthMonitor
 from agent.executor.kit_output import separate_error
 from agent.executor.standby_records import StandbyRecords
-from agent.system.conditions import Conditions
+from agent.notify.conditions import Conditions
 from agent.system.log import mark_output
 from recovery_kits.contract import Kit
 

@@ -12,19 +12,19 @@ from agent.core.ids import Tag
 from agent.executor.actions import ActionRunner
 from agent.executor.activity import ActivityLog
 from agent.executor.background import BackgroundTasks
+from agent.executor.checks.health_checks import HealthChecks, HealthMonitor
+from agent.executor.checks.interruptions import Interruptions
+from agent.executor.checks.probe import Probe
 from agent.executor.controls import KitControls
 from agent.executor.drains import ClientDrains
-from agent.executor.exit_monitor import ExitMonitor
 from agent.executor.fault_injection import FaultInjector
-from agent.executor.health_checks import HealthChecks, HealthMonitor
-from agent.executor.interruptions import Interruptions
 from agent.executor.overtime import Overtime
-from agent.executor.probe import Probe
+from agent.executor.processes.exit_monitor import ExitMonitor
 from agent.executor.reachability import ReachabilityMonitor
-from agent.executor.restore_gate import RestoreGate
 from agent.executor.standby_records import StandbyRecords
+from agent.executor.starts.restore_gate import RestoreGate
+from agent.notify.conditions import Conditions
 from agent.system.clock import boottime_ms
-from agent.system.conditions import Conditions
 from recovery_kits.contract import Kit, Unanswered
 
 

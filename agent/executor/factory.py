@@ -18,17 +18,17 @@ from agent.core.effects import MOMENTARY, Kind, Severity
 from agent.core.enums import Quorum
 from agent.core.ids import FOREVER, HierarchyId, NodeId, Tag
 from agent.core.model import Hierarchy, Limits
-from agent.core.phrases import Text
 from agent.core.protocol_version import CURRENT_VERSION
+from agent.core.text.phrases import Text
 from agent.executor.kit_conditions import ResourceConditions
 from agent.executor.kit_output import separate_text
-from agent.executor.labelled_processes import LabelledRun
-from agent.executor.preflight import dependencies_of
+from agent.executor.processes.labelled_processes import LabelledRun
+from agent.executor.starts.preflight import dependencies_of
+from agent.notify.conditions import Conditions
 from agent.process.app_cgroup import AppCgroupMover
 from agent.process.labels import label_for, script_label_for
 from agent.process.resource_cgroup import ResourceGroup
 from agent.process.runner import Runner
-from agent.system.conditions import Conditions
 from recovery_kits.contract import NOT_REPLICATED, Kit, PoolEvent, Replicas, Site, Tools
 from recovery_kits.registry import kits
 from recovery_kits.sdk.flows import FlowExchange

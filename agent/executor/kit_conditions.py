@@ -7,9 +7,9 @@ from typing import Any
 
 from agent.core.effects import Kind
 from agent.core.ids import HierarchyId, Tag
-from agent.core.phrases import Text, message
+from agent.core.text.phrases import Text, message
 from agent.executor.kit_output import separate_text
-from agent.system.conditions import Conditions
+from agent.notify.conditions import Conditions
 from recovery_kits.contract import Kit
 from recovery_kits.sdk.tools import KitConditions
 

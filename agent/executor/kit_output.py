@@ -1,4 +1,4 @@
-"""Separates a kit's own words from the output that it quotes, as `agent.core.output` requires.
+"""Separates a kit's own words from the output that it quotes, as `agent.core.text.output` requires.
 
 Invariant: every text of a kit counts as output, unless the kit is built in or declares `separates_output`.
 """
@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
-from agent.core.output import join_output, separate_output, with_output
-from agent.core.phrases import Text
+from agent.core.text.output import join_output, separate_output, with_output
+from agent.core.text.phrases import Text
 from agent.system.log import mark_output
 from recovery_kits.contract import Check, Finding, Kit, KitError
 

@@ -26,15 +26,15 @@ from agent.core.context import NodeContext
 from agent.core.effects import Kind, Notice, Severity, StartAction, notify
 from agent.core.enums import REMOVALS, Action, Outcome
 from agent.core.ids import Tag
-from agent.core.output import quote_output
-from agent.core.phrases import Phrase, message
-from agent.core.policy import planned_work
+from agent.core.policy.planned import planned_work
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Goal
-from agent.executor.terminations import TerminationLog
-from agent.executor.work_meter import Work, WorkMeter
+from agent.core.text.output import quote_output
+from agent.core.text.phrases import Phrase, message
+from agent.executor.processes.terminations import TerminationLog
+from agent.executor.processes.work_meter import Work, WorkMeter
+from agent.notify.conditions import Conditions
 from agent.system.clock import boottime_ms
-from agent.system.conditions import Conditions
 from recovery_kits.sdk.bystanders import Bystander
 from recovery_kits.sdk.traces import LeavesTraces, Traces
 from recovery_kits.sdk.workload import PlannedStops, ShowsWorkload

@@ -1,6 +1,7 @@
 """Polls the recovery kits for the network targets that this node can reach, and counts them per hierarchy.
 
-`agent.core.policy.reachability` uses the counts to move a hierarchy to a node that reaches more targets.
+`agent.core.policy.moves.reachability` uses the counts to move a hierarchy to a node that reaches more
+targets.
 
 Invariants:
 - The core receives an event whenever a hierarchy's count changes.

@@ -17,7 +17,8 @@ from agent.core.enums import Holds, PeerStanding
 from agent.core.events import CopyFound, GenerationWritten, ReplicasChanged
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag
 from agent.core.messages import Generation, ReplicaReport
-from agent.core.policy import generations, in_sync_set, planned_work
+from agent.core.policy.planned import planned_work
+from agent.core.policy.replicas import generations, in_sync_set
 from recovery_kits.contract import NotAgreed
 from recovery_kits.sdk.generations import RecordedGeneration
 

@@ -23,8 +23,8 @@ from agent.config.model import Config
 from agent.config.resolve.workers import config_for_node
 from agent.core.ids import NodeId, Tag
 from agent.executor.factory import KitCreationError, KitFactory
-from agent.system.documents import read_document
-from agent.system.stores import StoreKind
+from agent.storage.documents import read_document
+from agent.storage.stores import StoreKind
 from recovery_kits.contract import Kit
 from recovery_kits.registry import kits
 

@@ -25,8 +25,8 @@ from agent.config.schema.fencing import ClusterLabsTarget
 from agent.core.ids import NodeId
 from agent.fencing.contract import FenceFailedError, FenceUnconfirmedError
 from agent.fencing.secretfiles import find_exposed_secrets
-from agent.system.command import CommandResult, run
 from agent.system.package_hints import install_hint
+from agent.system.processes.command import CommandResult, run
 from agent.system.text import UNREADABLE, first_line
 from recovery_kits.contract import Finding
 

@@ -24,8 +24,8 @@ from pathlib import Path
 
 from agent.fencing import guardian
 from agent.system import syscalls
-from agent.system.child import Child
-from agent.system.spawner import Lane, spawn
+from agent.system.processes.child import Child
+from agent.system.processes.spawner import Lane, spawn
 
 PROGRAM = Path(guardian.__file__)
 START_TIMEOUT_S = 5.0  # How long a new guardian may take to become ready.

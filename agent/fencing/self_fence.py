@@ -20,10 +20,10 @@ from typing import NoReturn
 
 from agent.config.model import SelfFence
 from agent.fencing import guardian
-from agent.system.command import run
 from agent.system.log import mark_output
-from agent.system.realtime import raise_thread_priority
-from agent.system.spawner import Lane
+from agent.system.processes.command import run
+from agent.system.processes.realtime import raise_thread_priority
+from agent.system.processes.spawner import Lane
 from agent.system.threads import start_thread
 
 SYSRQ, KERNEL_LOG = Path(guardian.SYSRQ), Path(guardian.KERNEL_LOG)

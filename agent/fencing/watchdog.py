@@ -34,7 +34,7 @@ from agent.core.model import Cluster
 from agent.fencing import watchdog_device
 from agent.fencing.watchdog_device import DeviceFile, DeviceInfo, RawDevice
 from agent.system.blocking import shielded
-from agent.system.realtime import raise_thread_priority
+from agent.system.processes.realtime import raise_thread_priority
 from agent.system.threads import ThreadPool, ThreadStartError
 from recovery_kits.contract import Finding
 

@@ -4,8 +4,8 @@ All catalogues have the same message ids. English is shown for a language that h
 names its placeholders in braces; the placeholders `at` and `until` take a Unix time. The web console reads
 the same files.
 
-The text of an event is a phrase (`agent/core/phrases.py`): a message id with values, which may be phrases
-themselves.
+The text of an event is a phrase (`agent/core/text/phrases.py`): a message id with values, which may be
+phrases themselves.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Texts(msgspec.Struct, frozen=True):
     headline: dict[str, str]  # the headline of each status verdict, which follows "NAME is"
     why: dict[str, str]  # the explanations of status verdicts
     advice: dict[str, str]
-    cause: dict[str, str]  # the causes of faults (`agent/system/causes.py`), as clauses
+    cause: dict[str, str]  # the causes of faults (`agent/api/reports/causes.py`), as clauses
     finding: dict[str, str]  # the other causes and the effects in `health.causes`, as clauses
     problem: dict[str, str]  # the problems that lower the health state
     notice: dict[str, NoticeExplanation]

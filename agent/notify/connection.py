@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from agent.system.blocking import BlockingRunner
-from agent.system.pem import openssl_path
+from agent.system.files.pem import openssl_path
 
 T = TypeVar("T")
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from pathlib import Path
 
-from agent.system.atomic_file import replace_file
 from agent.system.blocking import BlockingRunner
+from agent.system.files.atomic_file import replace_file
 
 DISK_TIMEOUT_S = 2.0
 _SUFFIX = ".position"

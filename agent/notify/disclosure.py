@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from agent.api.guest_view import filter_event
 from agent.core.effects import Notice
-from agent.core.output import drop_output, find_output, join_output, reveal_output
+from agent.core.text.output import drop_output, find_output, join_output, reveal_output
 from agent.i18n import texts
-from agent.system.guest_view import filter_event
 
 
 def disclose_notice(notice: Notice, *, separates_output: bool, with_output: bool) -> Notice:

@@ -12,7 +12,7 @@ import msgspec
 
 from agent.core.effects import Kind, Notice, Severity, notify
 from agent.core.ids import HierarchyId, Instant
-from agent.core.phrases import Phrase, message
+from agent.core.text.phrases import Phrase, message
 from agent.decoding import convert
 
 

@@ -19,8 +19,8 @@ import msgspec
 
 from agent.core.effects import Notice, Severity
 from agent.core.ids import NodeId
-from agent.core.output import find_output
-from agent.core.phrases import Phrase, message
+from agent.core.text.output import find_output
+from agent.core.text.phrases import Phrase, message
 from agent.i18n import texts
 from agent.notify.disclosure import disclose_notice
 from agent.notify.incident import Announcement, read_announcement

@@ -10,11 +10,11 @@ import logging
 from collections.abc import Callable, Sequence
 
 from agent.core.effects import Kind, Notice
-from agent.core.phrases import message
+from agent.core.text.phrases import message
 from agent.notify.cloudwatch import CloudWatch, NodeMetrics
+from agent.notify.conditions import Conditions
 from agent.notify.contract import NotSentError
 from agent.notify.outbox import NoticeSource
-from agent.system.conditions import Conditions
 
 _log = logging.getLogger(__name__)
 

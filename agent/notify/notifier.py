@@ -15,15 +15,15 @@ from agent.config.model import Config
 from agent.config.schema.notify import CloudWatchParameters, NotifySetup
 from agent.core.effects import Kind
 from agent.core.ids import NodeId
-from agent.core.phrases import message
+from agent.core.text.phrases import message
 from agent.notify.cloudwatch import CloudWatch, NodeMetrics
+from agent.notify.conditions import Conditions
 from agent.notify.cursor import PositionFile, delete_positions_except
 from agent.notify.factory import RegionalSessions, open_destination
 from agent.notify.filters import NoticeFilter, hierarchies_by_tag
 from agent.notify.metrics_publisher import MetricsPublisher
 from agent.notify.outbox import NoticeSource, Outbox
 from agent.notify.pacing import TopicPacer
-from agent.system.conditions import Conditions
 
 _log = logging.getLogger(__name__)
 

@@ -22,14 +22,14 @@ from functools import partial
 from typing import Protocol
 
 from agent.core.effects import Kind, Notice, Severity
-from agent.core.output import attach_output
-from agent.core.phrases import message
+from agent.core.text.output import attach_output
+from agent.core.text.phrases import message
+from agent.notify.conditions import Conditions
 from agent.notify.contract import Destination, NotSentError
 from agent.notify.cursor import CorruptPositionError, PositionFile
 from agent.notify.message import NoticeLogEntry, NoticeMessage, build_message, dropped_message
 from agent.notify.takeover import as_failover
 from agent.system.blocking import shielded
-from agent.system.conditions import Conditions
 from agent.system.log import mark_output
 
 MAX_RETRY_DELAY_S = 300.0

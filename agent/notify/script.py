@@ -8,7 +8,7 @@ from agent.config.redaction import redact
 from agent.config.schema.notify import ScriptParameters
 from agent.notify.contract import NotSentError
 from agent.notify.message import NoticeMessage, one_line
-from agent.system.command import run
+from agent.system.processes.command import run
 from agent.system.quotations import join_decisive_first, replace_bodies
 from agent.system.text import shell_word
 

@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from agent.core.effects import Kind, Notice, Severity
 from agent.core.enums import Reason
-from agent.core.phrases import message
+from agent.core.text.phrases import message
 
 
 def as_failover(notice: Notice, node: str, earlier: Iterable[Notice]) -> Notice | None:

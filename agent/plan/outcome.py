@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from agent.core.enums import Phase
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Cluster, Hierarchy
-from agent.core.policy.explanation import explain
+from agent.core.policy.ownership.explanation import explain
 from agent.core.policy.vote_count import count_votes
 from agent.plan.incidents import ConfigReplaced, Incident, ResourceFailed
 from agent.plan.simulation import ClusterSimulation, SimulatedNode

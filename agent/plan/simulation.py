@@ -53,7 +53,7 @@ from agent.core.messages import ArbiterRecord, Message
 from agent.core.model import Cluster
 from agent.core.node import Node
 from agent.core.policy import ordering
-from agent.core.policy.shutdown import is_waiting
+from agent.core.policy.planned.shutdown import is_waiting
 from agent.core.state import Activity, NodeState, RunningAction
 from agent.plan.durations import DurationEstimator
 from agent.plan.incidents import (

@@ -1,5 +1,8 @@
-"""Pure planning logic that decides on which nodes the instances of a managed pool run.
+"""Managed pools: applications that the cluster runs as several instances on workers (non-voting nodes).
 
-Like the core, this package performs no I/O. Pools have no ownership: a surplus instance does no harm, so an
-instance needs no lease from a majority.
+Each worker reports its status to the voting nodes. One voting node, the planner, replies with the instances
+that the worker should run. This traffic uses peer RPC (`agent.comm.rpc`) and never affects a decision about
+ownership.
+
+Start at `coordinator`, and then read `worker`. `agent.plan.pools` makes the decisions.
 """

@@ -1,1 +1,4 @@
-"""Runs the subprocesses of recovery kits, and manages their output and control groups."""
+"""Runs the subprocesses of recovery kits, and manages their output and control groups.
+
+Start at `runner`.
+"""

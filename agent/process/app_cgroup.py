@@ -17,7 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from agent.fencing.guardian_ipc import PROGRAM as GUARDIAN
-from agent.system import procfs
+from agent.system.processes import procfs
 from agent.system.threads import ThreadPool
 
 APPS_CGROUP_VARIABLE = "KAGE_APPS_CGROUP"

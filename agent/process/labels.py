@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from agent.system import procfs
+from agent.system.processes import procfs
 
 _RLIMIT_LOCKS = 10
 _UNLABELLED = resource.getrlimit(_RLIMIT_LOCKS)

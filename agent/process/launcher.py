@@ -26,9 +26,9 @@ from pathlib import Path
 from agent.process.labels import clear_label, labelling
 from agent.process.output import Output
 from agent.system import syscalls
-from agent.system.child import Child, Process
-from agent.system.programs import find_program
-from agent.system.spawner import Execute, Lane, spawn
+from agent.system.processes.child import Child, Process
+from agent.system.processes.programs import find_program
+from agent.system.processes.spawner import Execute, Lane, spawn
 
 MAX_DIRECT_COMMANDS = (
     32  # concurrent commands started without setpriv, each of which needs two more descriptors

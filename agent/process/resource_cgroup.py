@@ -20,7 +20,8 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from agent.process.runner import Runner
-from agent.system import procfs, syscalls
+from agent.system import syscalls
+from agent.system.processes import procfs
 from recovery_kits.contract import ALWAYS, Authority, KitError
 from recovery_kits.linux.cgroups import pids_in
 from recovery_kits.linux.shutdown import wait_for_shutdown

@@ -34,7 +34,7 @@ from agent.process.app_cgroup import AppCgroupMover
 from agent.process.launcher import EXEC_FAILURE_PREFIX, Launcher
 from agent.process.output import Log, Output
 from agent.process.spool import Spool
-from agent.system.child import ENVIRONMENT, Child, run_shielded
+from agent.system.processes.child import ENVIRONMENT, Child, run_shielded
 from agent.system.threads import ThreadPool
 from recovery_kits.contract import CommandFailed
 from recovery_kits.sdk.output import COMPLETE_UP_TO

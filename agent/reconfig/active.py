@@ -18,9 +18,9 @@ import msgspec
 
 from agent.config.model import Config
 from agent.core.ids import HierarchyId
-from agent.system.atomic_file import replace_file
-from agent.system.documents import inspect_document, read_document
-from agent.system.stores import StoreKind
+from agent.storage.documents import inspect_document, read_document
+from agent.storage.stores import StoreKind
+from agent.system.files.atomic_file import replace_file
 
 SAVED_CONFIG_FILE = "accepted.json"  # the saved configuration, in the state directory
 SAVED_KEYS_FILE = (

@@ -36,13 +36,13 @@ from agent.config.toml.editor import ConfigEditError
 from agent.core.effects import Kind, Severity
 from agent.core.enums import PeerStanding
 from agent.core.ids import NodeId
-from agent.core.output import attach_output
-from agent.core.phrases import Phrase, Text, message
+from agent.core.text.output import attach_output
+from agent.core.text.phrases import Phrase, Text, message
 from agent.reconfig import protocol
 from agent.reconfig.arbiter_migration import ArbiterMigration
+from agent.reconfig.consequences.impact import stop_timeout_s
 from agent.reconfig.drift import ActiveVersion, DriftDetector, HierarchyConflicts, describe_drift
 from agent.reconfig.history import Version
-from agent.reconfig.impact import stop_timeout_s
 from agent.reconfig.participant import (
     CONFIGURATION,
     VALIDATE_TIMEOUT_S,

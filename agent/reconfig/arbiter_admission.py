@@ -10,7 +10,7 @@ from agent.arbiters.contract import Arbiter, ArbiterError, ArbiterUnavailableErr
 from agent.comm import keys
 from agent.config.model import Config
 from agent.core.ids import HierarchyId
-from agent.core.phrases import Phrase, message
+from agent.core.text.phrases import Phrase, message
 from recovery_kits.contract import Finding
 
 CHECK_TIMEOUT_S = 5.0  # An arbiter outage delays the validation of a change by at most this time.

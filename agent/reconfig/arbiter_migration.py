@@ -22,7 +22,7 @@ from agent.config.schema.arbiter import ArbiterParameters
 from agent.config.toml.editor import ConfigEditError
 from agent.core.effects import Kind
 from agent.core.ids import NodeId
-from agent.core.phrases import message
+from agent.core.text.phrases import message
 from agent.reconfig.arbiter_admission import find_foreign_records
 from agent.reconfig.validation import ChangeValidator, ConfigRejectedError
 from agent.runtime.context import ServiceContext

@@ -22,7 +22,7 @@ from agent.config.load import parse
 from agent.config.model import Config
 from agent.core.events import PeerConfigDiverged
 from agent.core.ids import HierarchyId, NodeId
-from agent.core.phrases import Phrase, message
+from agent.core.text.phrases import Phrase, message
 from agent.runtime.context import ServiceContext
 from agent.system.blocking import DiskRunner
 from recovery_kits.registry import kits

@@ -16,7 +16,7 @@ from pathlib import Path
 from watchdog.events import FileSystemEvent, FileSystemEventHandler
 from watchdog.observers.polling import PollingObserverVFS
 
-from agent.system.realtime import set_worker_priority
+from agent.system.processes.realtime import set_worker_priority
 from agent.system.threads import start_thread
 
 POLL_INTERVAL_S = 1.0

@@ -27,8 +27,8 @@ from agent.core.context import NodeContext
 from agent.core.effects import Kind, Severity
 from agent.core.ids import NodeId
 from agent.core.model import VoterList
-from agent.core.phrases import Phrase, Text, message
 from agent.core.policy.vote_count import arbiter_errors
+from agent.core.text.phrases import Phrase, Text, message
 from agent.reconfig.active import replace_config_file
 from agent.reconfig.history import PendingVersion, Version, save_pending_restart
 from agent.reconfig.reload import Reloader

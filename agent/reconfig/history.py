@@ -24,14 +24,14 @@ import msgspec
 from agent.config.load import digest_of
 from agent.config.model import Config
 from agent.core.ids import NodeId
-from agent.core.phrases import Text, message
+from agent.core.text.phrases import Text, message
 from agent.i18n import in_english
 from agent.reconfig.protocol import Lineage, has_same_text, merge_ancestors, version_id
 from agent.runtime.result import Rejection
-from agent.system.atomic_file import replace_file
+from agent.storage.documents import DocumentState, read_document, set_aside
+from agent.storage.stores import StoreKind
 from agent.system.blocking import DiskRunner
-from agent.system.documents import DocumentState, read_document, set_aside
-from agent.system.stores import StoreKind
+from agent.system.files.atomic_file import replace_file
 
 HISTORY_FILE = "configurations.json"  # the version history, in the state directory
 # In the state directory: a cluster-wide version that is being committed or awaits a restart

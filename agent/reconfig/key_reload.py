@@ -6,18 +6,18 @@ Invariants:
 
 from __future__ import annotations
 
+from agent.api.reports.condition_view import KEY_FILE
 from agent.comm import keys
 from agent.comm.comm import Comm
 from agent.comm.keys import Keyring
 from agent.core.effects import Kind, Severity
-from agent.core.phrases import message
+from agent.core.text.phrases import message
 from agent.reconfig.active import SAVED_KEYS_FILE
 from agent.reconfig.rejected_file import FileRejection, report_rejection
 from agent.reconfig.validation import ConfigRejectedError
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Result
 from agent.system.blocking import DiskRunner
-from agent.system.condition_view import KEY_FILE
 
 
 class KeyFile:

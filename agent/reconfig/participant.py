@@ -10,9 +10,10 @@ from typing import Literal
 
 import msgspec
 
+from agent.api.requests.data_overrides import DATA_OVERRIDES
 from agent.comm.rpc import Method, json_of
-from agent.core.phrases import Phrase, message
-from agent.executor.preflight import ResourceProblem
+from agent.core.text.phrases import Phrase, message
+from agent.executor.starts.preflight import ResourceProblem
 from agent.reconfig import protocol
 from agent.reconfig.history import PendingVersion, Version
 from agent.reconfig.protocol import Base, Lineage, Participation, State
@@ -20,7 +21,6 @@ from agent.reconfig.reload import PREVIEW_TIMEOUT_S, RESPONSE_TIMEOUT_S, Reloade
 from agent.runtime.context import ServiceContext
 from agent.runtime.request_status import Status
 from agent.runtime.result import Result
-from agent.system.data_overrides import DATA_OVERRIDES
 
 VALIDATE_TIMEOUT_S = PREVIEW_TIMEOUT_S + 4.0  # the RPC timeout of the longest request
 

@@ -10,7 +10,7 @@ from msgspec.structs import astuple
 
 from agent.config.model import Config
 from agent.core.ids import NodeId
-from agent.core.phrases import Text, message
+from agent.core.text.phrases import Text, message
 from agent.i18n import in_english
 from agent.reconfig.participant import ConfigResponse
 from agent.reconfig.protocol import State, number_of

@@ -19,7 +19,7 @@ from enum import Enum
 
 import msgspec
 
-from agent.core.phrases import Phrase, message
+from agent.core.text.phrases import Phrase, message
 from agent.runtime.request_status import Status
 
 RESERVATION_TIMEOUT_S = 60.0  # A prepared node becomes idle after this time without a coordinator's request.

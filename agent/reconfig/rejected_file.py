@@ -5,12 +5,12 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass
 
+from agent.api.reports.condition_view import KEY_FILE
 from agent.core.effects import Kind
-from agent.core.output import find_output
-from agent.core.phrases import Text, message
+from agent.core.text.output import find_output
+from agent.core.text.phrases import Text, message
 from agent.i18n import in_english
-from agent.system.condition_view import KEY_FILE
-from agent.system.conditions import Conditions
+from agent.notify.conditions import Conditions
 
 
 @dataclass(frozen=True)

@@ -23,6 +23,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Protocol
 
+from agent.api.reports.condition_view import CONFIG_FILE
+from agent.api.requests.data_overrides import DATA_OVERRIDES
 from agent.comm import keys
 from agent.comm.keys import Keyring
 from agent.config.diff import Plan
@@ -34,9 +36,9 @@ from agent.core.effects import Kind, Severity
 from agent.core.events import Retiring
 from agent.core.ids import Tag
 from agent.core.node import Node
-from agent.core.output import attach_output, with_output
-from agent.core.phrases import Phrase, Text, message
 from agent.core.state import Activity
+from agent.core.text.output import attach_output, with_output
+from agent.core.text.phrases import Phrase, Text, message
 from agent.fencing.secretfiles import all_exposed_secrets
 from agent.reconfig.active import (
     SAVED_KEYS_FILE,
@@ -45,8 +47,13 @@ from agent.reconfig.active import (
     replace_config_file,
     save_config,
 )
+from agent.reconfig.consequences.impact import (
+    altered_resources,
+    describe_moves,
+    describe_stopped_pools,
+    stop_timeout_s,
+)
 from agent.reconfig.history import ConfigHistory, PendingVersion, read_pending_restart, save_pending_restart
-from agent.reconfig.impact import altered_resources, describe_moves, describe_stopped_pools, stop_timeout_s
 from agent.reconfig.key_reload import KeyFile
 from agent.reconfig.rejected_file import FileRejection, report_rejection
 from agent.reconfig.rolling_restart import RollingRestart
@@ -63,8 +70,6 @@ from agent.runtime.result import Result, join_lines
 from agent.runtime.supervisor import FatalError
 from agent.system.blocking import DiskRunner
 from agent.system.clock import boottime_ms
-from agent.system.condition_view import CONFIG_FILE
-from agent.system.data_overrides import DATA_OVERRIDES
 from recovery_kits.contract import Kit
 
 READ_TIMEOUT_S = 30.0  # for one disk operation or one parse, which a busy host can delay for seconds

@@ -29,8 +29,8 @@ from agent.core.enums import PeerStanding
 from agent.core.ids import FOREVER, HierarchyId, Instant, NodeId, later
 from agent.core.locations import in_service
 from agent.core.node import Node
-from agent.core.phrases import message
-from agent.core.policy import preconditions
+from agent.core.policy.ownership import preconditions
+from agent.core.text.phrases import message
 from agent.reconfig.active import save_config
 from agent.reconfig.arbiter_migration import check_new_arbiters
 from agent.reconfig.history import ConfigHistory, clear_pending_restart

@@ -39,8 +39,8 @@ from agent.reconfig.active import (
     delete_saved_config,
     read_saved_config,
 )
+from agent.reconfig.consequences.separation import find_separations
 from agent.reconfig.history import read_pending_restart
-from agent.reconfig.separation import find_separations
 from agent.storage.state import LoadedState, Store
 from agent.system.addresses import is_local
 from agent.system.text import shell_word

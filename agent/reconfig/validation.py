@@ -22,18 +22,21 @@ from agent.core.ids import NodeId, Tag
 from agent.core.locations import InService, in_service
 from agent.core.node import Node
 from agent.core.peer_versions import find_refusal
-from agent.core.phrases import Text, message
 from agent.core.protocol_version import CURRENT_VERSION
-from agent.executor.confinement import describe_unconfined
+from agent.core.text.phrases import Text, message
+from agent.executor.checks.probe import build_probes
 from agent.executor.factory import KitCreationError
-from agent.executor.preflight import ResourceProblem, preflight_problems, with_location
-from agent.executor.probe import build_probes
+from agent.executor.starts.confinement import describe_unconfined
+from agent.executor.starts.preflight import ResourceProblem, preflight_problems, with_location
 from agent.fencing.secretfiles import newly_exposed_secrets
 from agent.i18n import in_english
 from agent.plan.incidents import ConfigReplaced
 from agent.reconfig.arbiter_admission import check_change
-from agent.reconfig.host_addresses import find_missing_path_addresses, find_missing_service_addresses
-from agent.reconfig.impact import (
+from agent.reconfig.consequences.host_addresses import (
+    find_missing_path_addresses,
+    find_missing_service_addresses,
+)
+from agent.reconfig.consequences.impact import (
     altered_resources,
     describe_joins,
     describe_lost_replicas,
@@ -42,8 +45,8 @@ from agent.reconfig.impact import (
     exposed_to_change,
     find_disruptions,
 )
-from agent.reconfig.interruptions import ClientImpact
-from agent.reconfig.separation import find_separations
+from agent.reconfig.consequences.interruptions import ClientImpact
+from agent.reconfig.consequences.separation import find_separations
 from agent.reconfig.startup import StartupConfig, connectivity_errors
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import join_lines

@@ -1,7 +1,7 @@
 """Asks the owners whether they can do without this node's vote while its agent restarts.
 
-An owner that needs a stopping voter pins its hierarchies (`agent.core.policy.departure`). It cannot do that
-while it is stopping too, or cannot write its state, so the voter then postpones its restart.
+An owner that needs a stopping voter pins its hierarchies (`agent.core.policy.planned.departure`). It cannot
+do that while it is stopping too, or cannot write its state, so the voter then postpones its restart.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from agent.comm.rpc import TEXT, Codec, Method
 from agent.core.context import NodeContext
 from agent.core.enums import Quorum
 from agent.core.ids import HierarchyId, NodeId
-from agent.core.phrases import message
 from agent.core.policy.vote_count import count_votes
+from agent.core.text.phrases import message
 from agent.runtime.context import ServiceContext
 from agent.runtime.driver import SHUTDOWN_CONSENT_TIMEOUT_S
 from agent.runtime.result import Rejection

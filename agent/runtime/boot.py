@@ -14,8 +14,8 @@ from pathlib import Path
 
 from agent.core.events import BootFinished
 from agent.core.node import Node
-from agent.system import command
 from agent.system.clock import boottime_ms
+from agent.system.processes import command
 
 SYSTEMD_MARKER = Path("/run/systemd/system")  # See sd_booted(3).
 BOOT_TIMEOUT_S, POLL_INTERVAL_S, QUERY_TIMEOUT_S = 300.0, 2.0, 10.0

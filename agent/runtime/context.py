@@ -12,17 +12,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
 
+from agent.api.reports.condition_view import ConditionView
 from agent.comm.rpc import PeerRpc
 from agent.config.model import Config
 from agent.core.effects import Answer, Kind, Severity
 from agent.core.ids import NodeId
 from agent.core.messages import Command
-from agent.core.phrases import Text
 from agent.core.protocol_version import CURRENT_VERSION
+from agent.core.text.phrases import Text
+from agent.notify.conditions import Conditions, condition_view
 from agent.runtime.view import ClusterView
 from agent.system.clock import Clock
-from agent.system.condition_view import ConditionView
-from agent.system.conditions import Conditions, condition_view
 
 Emit = Callable[[Kind, Severity, Text], None]
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from agent.core.effects import Kind, Notice, Severity, notify
-from agent.core.phrases import message
+from agent.core.text.phrases import message
 from agent.storage.journal import has_recorded_stop, last_written
 from agent.storage.notice_log import DISK_TIMEOUT_S, LoggedNotice
 from agent.system.blocking import DiskRunner

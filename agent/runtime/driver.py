@@ -1,7 +1,7 @@
 """The driver that feeds events and operator commands to the core and dispatches the resulting effects.
 
 Invariants:
-- Events are processed in order of arrival, except as `agent.core.batching` permits.
+- Events are processed in order of arrival, except as `agent.core.incremental.batching` permits.
 - A step's effects start before the next step.
 - A step that raises an exception is the last one, because the node's state may be half updated.
 """
@@ -15,14 +15,14 @@ from contextlib import suppress
 from dataclasses import replace
 from itertools import count
 
-from agent.core.batching import Batcher, window_ms
 from agent.core.context import NodeContext
 from agent.core.effects import Answer, Effect
 from agent.core.events import ActionFinished, CommandGiven, Event, Tick
 from agent.core.ids import NEVER, RequestId, later
+from agent.core.incremental.batching import Batcher, window_ms
 from agent.core.messages import Command
 from agent.core.node import Node
-from agent.core.policy.shutdown import departure_deadline, is_waiting
+from agent.core.policy.planned.shutdown import departure_deadline, is_waiting
 from agent.storage.journal import Journal
 from agent.system.clock import boottime_ms
 

@@ -15,6 +15,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from agent.api.reports import aws_access
 from agent.arbiters.contract import (
     Arbiter,
     ArbiterRefusedError,
@@ -41,8 +42,7 @@ from agent.fencing.factory import open_levels
 from agent.fencing.levels import NotFencedError
 from agent.runtime.pacing import Pacer
 from agent.runtime.platform import REAL_PLATFORM, Platform
-from agent.system import aws_access
-from agent.system.realtime import raise_thread_priority
+from agent.system.processes.realtime import raise_thread_priority
 
 PROBE_TIMEOUT_S = 2.0
 

@@ -27,14 +27,14 @@ from agent.core.context import NodeContext
 from agent.core.effects import CheckGate, StartAction
 from agent.core.ids import HierarchyId, Tag
 from agent.core.state import Activity
-from agent.executor.exit_monitor import processes_of
+from agent.executor.processes.exit_monitor import processes_of
 from agent.process.footprint import Footprint, is_present, take_footprint
 from agent.process.labels import find_labelled, label_for, script_label_for
 from agent.runtime.context import ServiceContext
 from agent.runtime.record_file import RecordFile
 from agent.runtime.view import running_owner
+from agent.storage.stores import StoreKind
 from agent.system.blocking import DiskRunner
-from agent.system.stores import StoreKind
 from recovery_kits.contract import Check, Kit
 
 # After each start of a hierarchy, the interval between the updates of its footprints doubles in this range.

@@ -19,8 +19,8 @@ from agent.comm.comm import Comm
 from agent.config.model import Config
 from agent.core.effects import Kind
 from agent.core.ids import NodeId, PathId
-from agent.core.phrases import Phrase, message
-from agent.system.conditions import Conditions
+from agent.core.text.phrases import Phrase, message
+from agent.notify.conditions import Conditions
 
 INITIAL_DELAY_S = 10.0
 INTERVAL_S = 60.0

@@ -10,7 +10,7 @@ from typing import Any
 from agent.arbiters.contract import Arbiter
 from agent.arbiters.factory import open_arbiter
 from agent.config.model import SelfFence
-from agent.executor.port_checks import PortState, find_port_state
+from agent.executor.checks.port_checks import PortState, find_port_state
 from agent.fencing.guardian_supervisor import GuardianSupervisor
 from agent.fencing.self_fence import fence_self
 from agent.fencing.watchdog import Watchdog

@@ -15,10 +15,10 @@ from typing import Generic, TypeVar
 
 from agent.core.effects import Kind, Notice, Severity, notify
 from agent.core.ids import HierarchyId
-from agent.core.phrases import Text
+from agent.core.text.phrases import Text
+from agent.storage.document_file import DocumentFile, Emit
+from agent.storage.stores import StoreKind
 from agent.system.clock import boottime_ms
-from agent.system.document_file import DocumentFile, Emit
-from agent.system.stores import StoreKind
 
 DISK_TIMEOUT_S = 3.0
 SAVE_RETRY_S = 60.0

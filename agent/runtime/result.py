@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 import msgspec
 
 from agent.comm.rpc import Codec
-from agent.core.phrases import Text, message
+from agent.core.text.phrases import Text, message
 from agent.decoding import decode_json
-from agent.executor.preflight import ResourceProblem
+from agent.executor.starts.preflight import ResourceProblem
 from agent.i18n import in_english
 from agent.runtime.request_status import Status
 

@@ -28,16 +28,16 @@ from agent.core.enums import Quorum
 from agent.core.events import SelfFenceTimersReady
 from agent.core.ids import FOREVER, NEVER, Instant, later
 from agent.core.messages import Register
-from agent.core.phrases import Text, message
-from agent.core.policy.shutdown import unattended_registers
+from agent.core.policy.planned.shutdown import unattended_registers
+from agent.core.text.phrases import Text, message
 from agent.fencing import reset_scope
 from agent.fencing.guardian_supervisor import GuardianError, GuardianSupervisor
 from agent.fencing.reset_scope import ResetScope
 from agent.fencing.watchdog import Watchdog, WatchdogError
+from agent.notify.conditions import Conditions
 from agent.runtime.platform import REAL_PLATFORM, Platform
-from agent.system.conditions import Conditions
-from agent.system.documents import read_document
-from agent.system.stores import StoreKind
+from agent.storage.documents import read_document
+from agent.storage.stores import StoreKind
 
 RETRY_INTERVAL_S = 5.0
 NEAR_MISS_INTERVAL_MS = 60_000  # The minimum time between two events about the watchdog's near misses.

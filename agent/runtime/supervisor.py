@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from agent.core.effects import Kind
-from agent.core.phrases import message
-from agent.system.conditions import Conditions
+from agent.core.text.phrases import message
+from agent.notify.conditions import Conditions
 
 BACKOFF_S = (1.0, 2.0, 5.0, 15.0, 60.0)  # the delays before successive restarts; the last one repeats
 SERIES_GAP_S = 600.0  # A failure starts a new series if the previous failure is older than this.

@@ -21,14 +21,16 @@ from agent.core.messages import Maintenance, Register
 from agent.core.model import Hierarchy, Resource
 from agent.core.node import Node
 from agent.core.peer_versions import find_refusal
-from agent.core.phrases import Text
-from agent.core.policy import maintenance, preconditions, vote_count
+from agent.core.policy import vote_count
 from agent.core.policy.conditions import find_conditions
-from agent.core.policy.eligibility import best_successor, ineligibility_reason
-from agent.core.policy.explanation import NodeExplanation, explain
-from agent.core.policy.move_rules import Cause
+from agent.core.policy.moves.move_rules import Cause
+from agent.core.policy.ownership import preconditions
+from agent.core.policy.ownership.eligibility import best_successor, ineligibility_reason
+from agent.core.policy.ownership.explanation import NodeExplanation, explain
+from agent.core.policy.planned import maintenance
 from agent.core.policy.reconcile import restart_rejection
 from agent.core.state import Activity, Goal, HierarchyState
+from agent.core.text.phrases import Text
 
 
 @dataclass(frozen=True, kw_only=True)

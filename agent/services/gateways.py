@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from agent.comm.rpc import Method, PeerUnavailableError, json_of
 from agent.core.enums import PeerStanding
 from agent.core.ids import NodeId, Tag
-from agent.pools.gateways import ClusterFacts, GatewayStatus
+from agent.plan.pools.gateways import ClusterFacts, GatewayStatus
 from agent.runtime.context import ServiceContext
 from recovery_kits.contract import Kit
 

@@ -19,14 +19,14 @@ from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.messages import BringInService
 from agent.core.state import NodeState
 from agent.decoding import decode_json
+from agent.moves.move_checks import MoveCause
+from agent.moves.planned_moves import PlannedMove, PlannedMoves
+from agent.moves.stop_obstacles import Obstacle
 from agent.plan.durations import DurationEstimator
 from agent.plan.incidents import Incident, NodeLeaves, NodeLost
 from agent.plan.outcome import HierarchyOutcome, simulate_incident
 from agent.plan.simulation import ClusterSimulation, Snapshot
 from agent.runtime.context import ServiceContext
-from agent.runtime.move_checks import MoveCause
-from agent.runtime.planned_moves import PlannedMove, PlannedMoves
-from agent.runtime.stop_obstacles import Obstacle
 from agent.storage.notice_log import LoggedNotice
 from agent.system.timeslice import run_in_slices
 from recovery_kits.sdk.bystanders import Bystander

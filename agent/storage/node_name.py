@@ -6,7 +6,7 @@ import logging
 from pathlib import Path
 
 from agent.core.ids import NodeId
-from agent.system.atomic_file import replace_file
+from agent.system.files.atomic_file import replace_file
 
 NODE_NAME_FILE = "node-name"
 

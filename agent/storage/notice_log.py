@@ -25,12 +25,12 @@ import msgspec
 from agent.core.effects import Kind, Notice, Severity
 from agent.core.enums import Action, Outcome, Reason
 from agent.core.ids import NodeId
-from agent.core.output import find_output
-from agent.core.phrases import map_values
+from agent.core.text.output import find_output
+from agent.core.text.phrases import map_values
 from agent.decoding import convert, decode_json
 from agent.i18n import texts
-from agent.system.atomic_file import replace_file
 from agent.system.blocking import DiskRunner
+from agent.system.files.atomic_file import replace_file
 from agent.system.log import mark_output
 
 EVENTS_FILE = "events.jsonl"  # The log of this node, relative to the state directory.
@@ -62,7 +62,7 @@ class LoggedNotice(msgspec.Struct, frozen=True, omit_defaults=True):
     node: NodeId
     notice: Notice
     later_kind: str = ""  # The original kind if only a later version knows it; `notice.kind` is then OTHER.
-    # Whether its sentences are known to contain no output of an application (`agent.core.output`).
+    # Whether its sentences are known to contain no output of an application (`agent.core.text.output`).
     separates_output: bool = False
 
     @property

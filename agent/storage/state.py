@@ -30,7 +30,7 @@ from agent.core.events import Event, Persisted, PersistFailed
 from agent.core.ids import Instant
 from agent.decoding import decode_json
 from agent.system.blocking import DiskRunner
-from agent.system.realtime import raise_thread_priority
+from agent.system.processes.realtime import raise_thread_priority
 from agent.system.text import shell_word
 
 T = TypeVar("T")

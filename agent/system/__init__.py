@@ -1,3 +1,5 @@
-"""Operating-system helpers for files, processes, clocks, logging and systemd. They contain no cluster
-logic.
+"""Helpers for the operating system, which contain no cluster logic.
+
+The modules are independent of each other. Code on the event loop needs `blocking` or `threads` for any call
+that can wait.
 """

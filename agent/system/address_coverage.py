@@ -12,7 +12,7 @@ from ipaddress import ip_address
 
 import msgspec
 
-from agent.core.phrases import Phrase, message
+from agent.core.text.phrases import Phrase, message
 from agent.system.text import shell_word
 
 STARTUP_S = 30.0  # A unit may take this long after its start to open all of its ports.

@@ -18,8 +18,8 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 
-from agent.system import sd_notify
-from agent.system.realtime import raise_thread_priority
+from agent.system.processes.realtime import raise_thread_priority
+from agent.system.systemd import sd_notify
 from agent.system.text import log_entry
 
 MAX_QUEUED_RECORDS = 1_000

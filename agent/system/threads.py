@@ -22,7 +22,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
-from agent.system.realtime import set_worker_priority, share_thread_priority
+from agent.system.processes.realtime import set_worker_priority, share_thread_priority
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from enum import StrEnum
 
-from agent.core.output import join_output
+from agent.core.text.output import join_output
 
 VARIABLE = "KAGE_WITHHOLD"
 

@@ -20,7 +20,7 @@ from msgspec import Meta
 
 from agent.aws import AwsError, AwsFault
 from agent.system.package_hints import install_hint
-from agent.system.programs import find_program
+from agent.system.processes.programs import find_program
 from recovery_kits.attachment.attachable import Attachable
 from recovery_kits.attachment.move import CannotMoveError, Move
 from recovery_kits.aws import errors

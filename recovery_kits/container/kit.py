@@ -26,10 +26,10 @@ from agent.config.errors import BadParameter
 from agent.config.toml.typed import FOLDED
 from agent.core.enums import Action
 from agent.core.model import MAX_PROLONGED_STOP_MS, Thing
-from agent.core.output import join_output
+from agent.core.text.output import join_output
 from agent.decoding import decode_json
 from agent.system.package_hints import install_hint
-from agent.system.programs import find_program
+from agent.system.processes.programs import find_program
 from recovery_kits.container.engine import ENGINE_ERROR_CODE, ContainerState, inspect_container
 from recovery_kits.container.images import running_image, stored_image
 from recovery_kits.container.main_process import MainProcess

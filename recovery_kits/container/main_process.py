@@ -15,7 +15,8 @@ from contextlib import suppress
 
 import msgspec
 
-from agent.system import procfs, syscalls
+from agent.system import syscalls
+from agent.system.processes import procfs
 
 _CONTAINER_ID = re.compile(r"[0-9a-f]{64}")  # Both engines name a container's control group after its ID.
 

@@ -27,8 +27,9 @@ from msgspec import Meta
 
 from agent.core.enums import Action
 from agent.core.model import Thing
-from agent.core.output import join_output
-from agent.system import tmpfiles, user_paths
+from agent.core.text.output import join_output
+from agent.system.files import user_paths
+from agent.system.systemd import tmpfiles
 from agent.system.text import shell_word
 from recovery_kits.contract import (
     Check,

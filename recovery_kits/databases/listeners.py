@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
-from agent.system import procfs
+from agent.system.processes import procfs
 from recovery_kits.linux.processes import Process
 
 Address = IPv4Address | IPv6Address

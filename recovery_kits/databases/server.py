@@ -22,7 +22,8 @@ from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from agent.system import file_labels, procfs, user_paths
+from agent.system.files import file_labels, user_paths
+from agent.system.processes import procfs
 from recovery_kits.contract import Check, Run
 from recovery_kits.linux import processes
 from recovery_kits.linux.processes import Process, ProcessFilter

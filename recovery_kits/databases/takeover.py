@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.system import user_paths
+from agent.system.files import user_paths
 from recovery_kits.contract import DataPath, Run, Same
 from recovery_kits.databases.kit import DatabaseParameters
 from recovery_kits.databases.listeners import tcp_listeners

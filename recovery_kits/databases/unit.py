@@ -12,7 +12,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
-from agent.system import start_effects
+from agent.system.systemd import start_effects
 from recovery_kits.contract import Check, CommandFailed, Finding
 from recovery_kits.systemd.guarded_unit import GuardedUnit
 from recovery_kits.systemd.unit import (

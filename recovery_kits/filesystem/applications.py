@@ -9,8 +9,8 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Any
 
-from agent.system import procfs
-from agent.system.unit_properties import parse_commands
+from agent.system.processes import procfs
+from agent.system.systemd.unit_properties import parse_commands
 from recovery_kits.contract import Kit
 from recovery_kits.filesystem.namespaces import name_of
 from recovery_kits.linux.obstacles import SEARCH_THREADS

@@ -10,7 +10,7 @@ import os
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 
-from agent.system import procfs
+from agent.system.processes import procfs
 from recovery_kits.filesystem.applications import with_relatives
 from recovery_kits.filesystem.holders import has_open_files, identify
 from recovery_kits.filesystem.mounts import Mount, read_mounts

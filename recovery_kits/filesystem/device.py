@@ -16,7 +16,7 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from agent.config.errors import BadParameter
-from agent.system import procfs
+from agent.system.processes import procfs
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.filesystem.mounts import Mount, is_below
 from recovery_kits.sdk.output import read_output

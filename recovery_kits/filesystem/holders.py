@@ -23,7 +23,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from agent.system import procfs, syscalls
+from agent.system import syscalls
+from agent.system.processes import procfs
 from recovery_kits.filesystem.mounts import Mount, is_below, read_mounts, top_mount
 from recovery_kits.sdk.bystanders import Bystander
 

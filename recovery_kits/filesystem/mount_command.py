@@ -1,4 +1,4 @@
-"""Builds the mount(8) command, so that no user's link redirects it (`agent.system.user_paths`).
+"""Builds the mount(8) command, so that no user's link redirects it (`agent.system.files.user_paths`).
 
 mount follows links, so the owner of a mount point's parent could otherwise have its data mounted over /etc.
 """
@@ -10,7 +10,7 @@ import os
 import re
 from contextlib import suppress
 
-from agent.system import user_paths
+from agent.system.files import user_paths
 from recovery_kits.contract import Run
 from recovery_kits.filesystem.device import Device, FilesystemParameters
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from agent.system import procfs
+from agent.system.processes import procfs
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from agent.system import procfs
+from agent.system.processes import procfs
 from agent.system.text import one_line
 from recovery_kits.filesystem.mounts import Mount, read_mounts
 

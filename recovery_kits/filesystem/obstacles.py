@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from agent.system import procfs
+from agent.system.processes import procfs
 from recovery_kits.contract import Finding, ProvidesStorage
 from recovery_kits.filesystem.applications import may_release_more, with_relatives
 from recovery_kits.filesystem.device import Device

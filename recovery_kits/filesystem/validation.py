@@ -9,8 +9,8 @@ from posixpath import normpath
 
 from agent.system.blocking import BlockingRunner
 from agent.system.package_hints import install_hint
-from agent.system.procfs import unescape
-from agent.system.programs import find_program
+from agent.system.processes.procfs import unescape
+from agent.system.processes.programs import find_program
 from agent.system.text import shell_word
 from recovery_kits.contract import CommandFailed, Finding, Run
 from recovery_kits.filesystem.device import Device, FilesystemParameters

@@ -22,9 +22,9 @@ import msgspec
 from agent.aws import AwsError
 from agent.config.schema.balancer_pools import Pool, PoolMember
 from agent.config.toml.host_port import HostPort
-from agent.system.atomic_file import replace_file
-from agent.system.documents import read_document
-from agent.system.stores import StoreKind
+from agent.storage.documents import read_document
+from agent.storage.stores import StoreKind
+from agent.system.files.atomic_file import replace_file
 from recovery_kits.contract import Finding, Tools
 from recovery_kits.haproxy.updates.member_names import MemberNames
 

@@ -22,7 +22,7 @@ from typing import Any
 
 from agent.core.model import Thing
 from agent.system.package_hints import install_hint
-from agent.system.programs import find_program
+from agent.system.processes.programs import find_program
 from recovery_kits.contract import (
     Check,
     CommandFailed,

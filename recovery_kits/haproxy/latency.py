@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from agent.pools.moving_average import Reading, mean_between
+from agent.plan.pools.moving_average import Reading, mean_between
 from recovery_kits.haproxy.members import BackendStats
 
 _MIN_REQUESTS = 50  # HAProxy rounds its average to milliseconds, so fewer requests give no usable estimate.

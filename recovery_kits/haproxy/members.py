@@ -78,7 +78,9 @@ class BackendStats:
     waiting: int = 0  # Queued requests that session affinity binds to this backend.
     user_weight: int = 0  # The weight that was last set in HAProxy, by its configuration or by a command.
     answers: bool = False  # Whether the last health check passed. A new backend is "up" before its first one.
-    drain: str = ""  # The stage of the backend's drain (`agent.pools.drain.Stage`), or "" if it has none.
+    drain: str = (
+        ""  # The stage of the backend's drain (`agent.plan.pools.drain.Stage`), or "" if it has none.
+    )
 
 
 @dataclass(frozen=True)

@@ -21,7 +21,7 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from agent.system.package_hints import install_hint
-from agent.system.programs import find_program
+from agent.system.processes.programs import find_program
 from recovery_kits.contract import Finding, Tools
 from recovery_kits.haproxy.forwarding import nftables
 from recovery_kits.haproxy.parameters import HaproxyParameters

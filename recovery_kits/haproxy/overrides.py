@@ -21,9 +21,9 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from agent.system.atomic_file import replace_file
-from agent.system.documents import read_document
-from agent.system.stores import StoreKind
+from agent.storage.documents import read_document
+from agent.storage.stores import StoreKind
+from agent.system.files.atomic_file import replace_file
 
 MAX_TOMBSTONES = 200  # The oldest are discarded beyond this number, which takes about 13 kB in an RPC reply.
 ENDED = 0.0  # The expiry time of an override that an operator has ended.

@@ -27,8 +27,8 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from agent.config.toml.host_port import HostPort
-from agent.system import procfs
-from agent.system.atomic_file import replace_file
+from agent.system.files.atomic_file import replace_file
+from agent.system.processes import procfs
 from recovery_kits.contract import Tools
 from recovery_kits.haproxy.configuration import USER, ProxyInstance
 from recovery_kits.haproxy.locks import shared_lock

@@ -19,7 +19,7 @@ import msgspec
 from agent.config.schema.balancer_pools import Pool
 from agent.core.admin.routing import PLACED
 from agent.decoding import decode_json
-from agent.pools.drain import EXPORT, MERGE
+from agent.plan.pools.drain import EXPORT, MERGE
 from recovery_kits.contract import Finding
 from recovery_kits.haproxy.cache_purges import CachePurges
 from recovery_kits.haproxy.configuration import ProxyInstance

@@ -4,7 +4,7 @@ Invariants:
 - Leaving backends are neither drained nor released while no other backend is healthy. The hook's own timeout
   terminates their instances.
 - Only the configured hook is completed, and only by the active load balancer.
-- A hook is completed only after the instance's drain (`agent.pools.drain`) is done in every pool.
+- A hook is completed only after the instance's drain (`agent.plan.pools.drain`) is done in every pool.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from agent.aws import AwsError
-from agent.pools.drain import DrainLimits, Stage
+from agent.plan.pools.drain import DrainLimits, Stage
 from agent.system.text import shell_word
 from recovery_kits.contract import Finding, Permission, Tools
 from recovery_kits.haproxy import discovery

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from agent.config.schema.balancer_pools import Pool
-from agent.pools.drain import DrainProgress, Stage, Traffic
+from agent.plan.pools.drain import DrainProgress, Stage, Traffic
 from recovery_kits.haproxy.classes import ClassStats, ClassTracker
 from recovery_kits.haproxy.classes import parse_counts as read_counts
 from recovery_kits.haproxy.discovery import BackendDiscovery

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Interface, IPv6Address, IPv6Interface, ip_address
 from pathlib import Path
 
-from agent.system import procfs
+from agent.system.processes import procfs
 from recovery_kits.linux.netlink import (
     ACKNOWLEDGE,
     CREATE,

@@ -2,7 +2,7 @@
 
 Invariants:
 - An unreachable target raises an alarm but does not fail the check, because other nodes may not reach it
-  either. agent/core/policy/reachability.py compares the nodes' results and decides whether to move the
+  either. agent/core/policy/moves/reachability.py compares the nodes' results and decides whether to move the
   hierarchy.
 """
 

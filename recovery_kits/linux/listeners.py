@@ -5,8 +5,8 @@ from __future__ import annotations
 from ipaddress import IPv6Address, ip_address
 from pathlib import Path
 
-from agent.system import procfs
 from agent.system.address_coverage import Listener
+from agent.system.processes import procfs
 from recovery_kits.linux.sockets import bound_sockets
 
 _BROADCAST = ip_address("255.255.255.255")

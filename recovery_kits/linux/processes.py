@@ -24,7 +24,8 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
-from agent.system import procfs, syscalls
+from agent.system import syscalls
+from agent.system.processes import procfs
 
 PYTHON_FLAGS = ("-I", "-S")  # Python flags for a kit's helper programs: isolated mode, and no site packages.
 

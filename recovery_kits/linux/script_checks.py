@@ -9,7 +9,7 @@ import os
 import stat
 from pathlib import Path
 
-from agent.system import user_paths
+from agent.system.files import user_paths
 from agent.system.text import shell_word
 from recovery_kits.contract import Finding
 

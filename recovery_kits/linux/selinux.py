@@ -13,8 +13,9 @@ import stat
 from collections.abc import Collection
 from pathlib import Path
 
-from agent.system import file_labels, procfs
+from agent.system.files import file_labels
 from agent.system.manual import page
+from agent.system.processes import procfs
 from agent.system.text import shell_word
 from recovery_kits.contract import CommandFailed, Finding, Run
 from recovery_kits.sdk.output import read_output

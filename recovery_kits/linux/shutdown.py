@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from enum import Enum, auto
 
-from agent.system import procfs
+from agent.system.processes import procfs
 from recovery_kits.contract import Authority, Tools
 
 POLL_INTERVAL_S = 0.02

@@ -17,7 +17,7 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from agent.config.toml.host_port import HostPort
-from agent.system import procfs
+from agent.system.processes import procfs
 from recovery_kits.linux.netlink import DUMP, attributes, request
 
 _MAX_DESCRIPTORS = 1_024  # For each process. A server opens its listeners before its connections.

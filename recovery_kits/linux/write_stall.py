@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agent.core.phrases import message
+from agent.core.text.phrases import message
 from recovery_kits.contract import Tools
 
 MARGIN_MS = 10_000  # The exclusion of a lost replica, or a freeze for a snapshot, ends within this margin.

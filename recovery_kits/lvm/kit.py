@@ -21,7 +21,7 @@ from msgspec import Meta
 from agent.core.model import Thing
 from agent.decoding import decode_json
 from agent.system.package_hints import install_hint
-from agent.system.programs import find_program
+from agent.system.processes.programs import find_program
 from agent.system.text import shell_word
 from recovery_kits.contract import Check, CommandFailed, Finding, Health, Kit, WorksInPart
 from recovery_kits.linux.exhaustion import is_resource_exhaustion, list_matching

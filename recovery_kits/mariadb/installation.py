@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from agent.system import user_paths
+from agent.system.files import user_paths
 from agent.system.package_hints import install_hint
 from recovery_kits.contract import Run, Same
 from recovery_kits.databases.kit import (

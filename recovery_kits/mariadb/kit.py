@@ -17,7 +17,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import ClassVar
 
-from agent.system import user_paths
+from agent.system.files import user_paths
 from agent.system.text import shell_word
 from recovery_kits.contract import (
     Check,

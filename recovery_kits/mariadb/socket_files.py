@@ -7,7 +7,7 @@ import struct
 from contextlib import suppress
 from pathlib import Path
 
-from agent.system import user_paths
+from agent.system.files import user_paths
 
 _CREDENTIALS = struct.Struct("=iII")  # struct ucred: the PID, UID and GID.
 

@@ -12,7 +12,8 @@ import uuid
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 
-from agent.system import procfs, user_paths
+from agent.system.files import user_paths
+from agent.system.processes import procfs
 from agent.system.text import is_nameable
 from recovery_kits.contract import DataPath, NeededFile, Run, Same, TakeoverNeeds
 from recovery_kits.databases.kit import DatabaseParameters

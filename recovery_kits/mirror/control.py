@@ -4,8 +4,8 @@ Invariants:
 - A long operation runs as a background job, and the response only reports that the job has started. If the
   disk is slow, its initial inspection also becomes part of the job.
 - This module does not decide whether a replica may be destroyed. The core decides that before it calls the
-  kit (`agent.core.policy.replica_rules`). If the core did not know the disk's content at that time, a disk
-  that is not blank is left unchanged.
+  kit (`agent.core.policy.replicas.replica_rules`). If the core did not know the disk's content at that time,
+  a disk that is not blank is left unchanged.
 - A different disk that has taken over the configured disk's kernel name is never written to, regardless of
   the operator's options.
 """
@@ -18,7 +18,7 @@ from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
 from agent.core import enums
-from agent.core.phrases import Text, message
+from agent.core.text.phrases import Text, message
 from recovery_kits.contract import KitError, Tools
 from recovery_kits.linux.disks import DiskIdentityRecord
 from recovery_kits.mirror import creation

@@ -16,8 +16,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from agent.system.atomic_file import replace_file
 from agent.system.blocking import BlockingRunner
+from agent.system.files.atomic_file import replace_file
 from recovery_kits.mirror.certificates import credentials
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.relay.handshake import RelayCredentials

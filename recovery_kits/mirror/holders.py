@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from agent.system import procfs
+from agent.system.processes import procfs
 from agent.system.text import one_line
 from recovery_kits.filesystem.mounts import read_mounts
 

@@ -23,8 +23,8 @@ import msgspec
 
 from agent.core.enums import Holds
 from agent.decoding import convert
-from agent.system.atomic_file import replace_file
 from agent.system.blocking import BlockingRunner
+from agent.system.files.atomic_file import replace_file
 from recovery_kits.contract import Tools
 from recovery_kits.mirror import disk
 from recovery_kits.mirror.disk import FoundDisk

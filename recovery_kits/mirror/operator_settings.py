@@ -20,7 +20,7 @@ from typing import Any
 import msgspec
 
 from agent.decoding import convert
-from agent.system.atomic_file import replace_file
+from agent.system.files.atomic_file import replace_file
 
 FORMAT = 1  # the format version of the mirror's state files, and the default for a file without one
 

@@ -18,8 +18,8 @@ from contextlib import suppress
 from pathlib import Path
 from uuid import UUID
 
-from agent.system import file_labels
-from agent.system.atomic_file import replace_file
+from agent.system.files import file_labels
+from agent.system.files.atomic_file import replace_file
 from recovery_kits.contract import CommandFailed, Tools
 
 RUNTIME = Path("/run/udev")

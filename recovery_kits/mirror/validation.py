@@ -12,7 +12,7 @@ from pathlib import Path
 
 from agent.system.addresses import require_local
 from agent.system.package_hints import install_hint
-from agent.system.programs import find_program
+from agent.system.processes.programs import find_program
 from recovery_kits.contract import CommandFailed, Finding, Tools
 from recovery_kits.linux.disks import INSTANCE_STORE_RISK, is_instance_store
 from recovery_kits.linux.kernel import lacks_option

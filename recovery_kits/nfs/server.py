@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from agent.system import user_paths
+from agent.system.files import user_paths
 from agent.system.threads import ThreadPool
 from recovery_kits.contract import CommandFailed, Tools
 from recovery_kits.filesystem.mounts import Mount, read_mounts

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from agent.system.package_hints import install_hint
-from agent.system.programs import find_program
+from agent.system.processes.programs import find_program
 from recovery_kits.contract import CommandFailed, Finding, Run
 from recovery_kits.nfs.server import INSPECT_ERRORS, NfsServer
 from recovery_kits.sdk.output import read_output

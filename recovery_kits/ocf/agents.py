@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from agent.system import file_labels
+from agent.system.files import file_labels
 from recovery_kits.contract import CommandFailed, Run
 
 ROOT = Path("/usr/lib/ocf")

@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
-from agent.system import user_paths
+from agent.system.files import user_paths
 from agent.system.package_hints import install_hint
 from recovery_kits.contract import Same
 from recovery_kits.databases.kit import Installation, MissingPrerequisiteError, server_user

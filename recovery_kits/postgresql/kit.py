@@ -20,7 +20,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from agent.system import user_paths
+from agent.system.files import user_paths
 from recovery_kits.contract import (
     Check,
     CommandFailed,

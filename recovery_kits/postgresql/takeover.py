@@ -14,7 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from agent.decoding import decode_json
-from agent.system import user_paths
+from agent.system.files import user_paths
 from recovery_kits.contract import DataPath, NeededFile, Run, Same, TakeoverNeeds
 from recovery_kits.databases.kit import DatabaseParameters
 from recovery_kits.databases.takeover import (

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 
-from agent.system import user_paths
+from agent.system.files import user_paths
 from agent.system.text import shell_word
 from recovery_kits.contract import CommandFailed, Finding, Run
 from recovery_kits.linux.users import as_user

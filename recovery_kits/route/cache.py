@@ -18,8 +18,8 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from agent.system.document_file import DocumentFile
-from agent.system.stores import StoreKind
+from agent.storage.document_file import DocumentFile
+from agent.storage.stores import StoreKind
 from recovery_kits.route.tables import TableId
 
 MAX_TABLES = 1_000  # The default AWS quota is 200 route tables per VPC.

@@ -8,7 +8,7 @@ from itertools import takewhile
 from typing import Literal, get_args
 
 from agent.core.enums import Health
-from agent.core.phrases import Phrase
+from agent.core.text.phrases import Phrase
 from agent.system.quotations import join_decisive_first, replace_bodies
 
 # A category of host objects that a resource can provide or need. See `Kit.brings` and `Kit.looks_at`.

@@ -12,8 +12,8 @@ from typing import Any, Literal, Protocol
 
 from agent.core.ids import FOREVER
 from agent.core.model import Limits
-from agent.core.phrases import Text
 from agent.core.protocol_version import CURRENT_VERSION
+from agent.core.text.phrases import Text
 from recovery_kits.sdk.flows import FlowExchange
 from recovery_kits.sdk.replicas import NOT_REPLICATED, Replicas
 from recovery_kits.sdk.workload import PlannedStops

@@ -21,7 +21,7 @@ class Traces(NamedTuple):
 
 
 class LeavesTraces(ABC):
-    """An additional base class for a kit whose application has a log. See `agent.services.diagnosis`."""
+    """An additional base class for a kit whose application has a log. See `agent.health.diagnosis`."""
 
     @abstractmethod
     def traces(self) -> Traces:

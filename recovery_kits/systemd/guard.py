@@ -19,8 +19,8 @@ from contextlib import suppress
 from pathlib import Path
 from weakref import WeakKeyDictionary
 
-from agent.system import file_labels
-from agent.system.atomic_file import replace_file
+from agent.system.files import file_labels
+from agent.system.files.atomic_file import replace_file
 from recovery_kits.contract import Run
 from recovery_kits.systemd.timer import PERSISTENCE, advance_stamp
 from recovery_kits.systemd.unit import query_unit

@@ -15,7 +15,7 @@ import math
 import time
 from collections.abc import Awaitable, Callable
 
-from agent.core.phrases import message
+from agent.core.text.phrases import message
 from recovery_kits.contract import Check, Health, Tools
 from recovery_kits.filesystem.mounts import read_mounts
 from recovery_kits.linux.runtime_record import RuntimeRecord

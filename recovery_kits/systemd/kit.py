@@ -22,7 +22,7 @@ from msgspec import Meta
 from agent.config.errors import BadParameter
 from agent.core.enums import Action
 from agent.core.model import Thing
-from agent.system.programs import find_program
+from agent.system.processes.programs import find_program
 from agent.system.text import shell_word
 from recovery_kits.contract import (
     Check,

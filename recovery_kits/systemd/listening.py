@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from agent.system import procfs
 from agent.system.address_coverage import STARTUP_S, Coverage, Listener, UnitSockets
-from agent.system.programs import find_program
+from agent.system.processes import procfs
+from agent.system.processes.programs import find_program
 from recovery_kits import registry
 from recovery_kits.contract import Run
 from recovery_kits.linux.listeners import list_listeners, list_loopback_ports

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from agent.system import procfs
+from agent.system.processes import procfs
 from agent.system.text import one_line
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.sdk.output import read_output

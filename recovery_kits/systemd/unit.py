@@ -12,8 +12,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from agent.system.systemd.unit_properties import parse_commands, parse_unit, show_arguments, split_list
 from agent.system.text import shell_word
-from agent.system.unit_properties import parse_commands, parse_unit, show_arguments, split_list
 from recovery_kits.contract import Check, CommandFailed, Run
 from recovery_kits.linux.cgroups import pids_in
 from recovery_kits.sdk.log_lines import MAX_LINES, find_decisive_line

@@ -7,8 +7,14 @@ import os
 from collections.abc import Collection
 from pathlib import Path
 
+from agent.system.systemd.unit_properties import (
+    Properties,
+    has_own_root,
+    locate_programs,
+    parse_commands,
+    split_list,
+)
 from agent.system.text import shell_word
-from agent.system.unit_properties import Properties, has_own_root, locate_programs, parse_commands, split_list
 from recovery_kits.contract import Finding, Run, Same
 from recovery_kits.systemd import guard
 from recovery_kits.systemd.unit import UnitStatus, query_properties

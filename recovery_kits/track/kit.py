@@ -1,7 +1,8 @@
 """The `track` recovery kit: runs a hierarchy only on a node on which a health check passes.
 
-The agent runs the resource's `health-check` on every node (agent/executor/health_checks.py), and
-agent/core/policy/tracking.py acts on the results. The kit itself only records where it is in service.
+The agent runs the resource's `health-check` on every node (agent/executor/checks/health_checks.py), and
+agent/core/policy/failures/tracking.py acts on the results. The kit itself only records where it is in
+service.
 """
 
 from __future__ import annotations

@@ -32,31 +32,31 @@ from agent.api.reports import (
     TimelineReport,
     TimelinesReport,
 )
+from agent.api.reports.condition_view import ConditionView
+from agent.api.reports.pools import MonitoringStatus, Order, PoolShown
 from agent.api.reports.topology import TopologyReport
-from agent.api.routes.evidence import EvidenceCache
-from agent.api.routes.sequences import Sequences
-from agent.api.server import serve
+from agent.api.requests.files import FileReport
+from agent.api.requests.hosts import HostReport
 from agent.api.transport.caller import current_caller
-from agent.api.views.facade import ClusterHistory
-from agent.api.views.quorum import VoteForecast
-from agent.api.views.services import Services
 from agent.core.admin.routing import DETAILS
 from agent.core.messages import AskKit, Command
-from agent.pools.reports import MonitoringStatus, Order, PoolShown
-from agent.pools.start_order import Together
+from agent.guided.hosts.service import HostService
+from agent.moves.move_checks import Check, MoveCause, checks_for
+from agent.moves.planned_moves import Clearance, PlannedMove
+from agent.plan.pools.start_order import Together
 from agent.reconfig.history import Version, Versions
 from agent.reconfig.progress import ChangeResult
-from agent.runtime.move_checks import Check, MoveCause, checks_for
-from agent.runtime.planned_moves import Clearance, PlannedMove
+from agent.runtime.approvals import Task
 from agent.runtime.request_status import Status
 from agent.runtime.result import Rejection, Result
-from agent.services.approvals import Task
-from agent.services.config_files.messages import FileReport
-from agent.services.explain import Explanation
-from agent.services.hosts.messages import HostReport
-from agent.services.hosts.service import HostService
-from agent.services.inspection import Activity, KitSample
-from agent.system.condition_view import ConditionView
+from agent.server.backend.evidence import EvidenceCache
+from agent.server.backend.explain import Explanation
+from agent.server.backend.inspection import Activity, KitSample
+from agent.server.backend.sequences import Sequences
+from agent.server.main import serve
+from agent.server.views.facade import ClusterHistory
+from agent.server.views.quorum import VoteForecast
+from agent.server.views.services import Services
 from tests.api.example_reports import move_plan, status
 
 TEXT = '[cluster]\nname = "garoon"\n'

@@ -7,7 +7,7 @@ from typing import Any
 from msgspec import structs
 
 from agent.api.reports import ResourceView, StatusReport
-from agent.pools.reports import InstanceView, PoolShown
+from agent.api.reports.pools import InstanceView, PoolShown
 
 FIRST, SECOND = "10.0.3.21:8080", "10.0.6.21:8080"
 

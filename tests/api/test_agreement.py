@@ -16,11 +16,11 @@ from typing import NamedTuple
 
 import pytest
 
-from agent.api.analysis.verdict import verdict_headline
 from agent.api.reports import StatusReport
 from agent.cli.main import main
 from agent.console.upstream import Upstream
 from agent.decoding import decode_json
+from agent.health.verdict import verdict_headline
 from tests.notify.servers import WebServerState, serving, web_server
 from tests.support.loopback import AgentProcess, Loopback, loopback
 from tests.support.ports import free_port
@@ -34,9 +34,9 @@ STABLE_S = 1.0  # The answers must last for longer than the grace periods of the
 # The agent runs with short delays, and a loopback address stands in for the virtual address.
 AGENT = f"""
 import ipaddress, sys
-from agent.api.incidents import observations, tracker
+from agent.health.incidents import observations, tracker
 from agent.cli.main import main
-from agent.runtime.client_paths import monitor
+from agent.moves.client_paths import monitor
 from recovery_kits.generic import GenericKit
 vip = ipaddress.ip_address("{VIP}")
 GenericKit.answers_on = classmethod(lambda _, parameters: [vip] if parameters.id == "vip" else [])

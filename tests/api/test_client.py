@@ -15,14 +15,14 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from agent.api.analysis.verdict import with_verdicts
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError, Unreachable
 from agent.api.reports import AnswerReport
 from agent.api.transport.listener import MAX_CONNECTIONS
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import BringInService, Confirm, Recover, TakeOutOfService
-from agent.system.instance_lock import lock_directories, mark_restarting
+from agent.health.verdict import with_verdicts
+from agent.system.files.instance_lock import lock_directories, mark_restarting
 from tests.api.example_reports import event
 from tests.api.fake_agent import FakeAgent
 

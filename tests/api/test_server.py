@@ -14,13 +14,13 @@ import msgspec
 import pytest
 from msgspec import structs
 
-from agent.api import server
-from agent.api.analysis.verdict import with_verdicts
 from agent.api.reports import AnswerReport, AuthorityView, StatusReport
-from agent.api.routes import cluster, config
 from agent.api.transport import listener
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit, BringInService, Confirm, Recover, TakeOutOfService
+from agent.health.verdict import with_verdicts
+from agent.server import main as server
+from agent.server.routes import cluster, config
 from tests.api.example_reports import event, hierarchy, status
 from tests.api.fake_agent import FakeAgent, served, wait_until_listening
 from tests.api.http_requests import api_request

@@ -21,8 +21,8 @@ from agent.api.reports import (
     StatusReport,
     WaitView,
 )
+from agent.api.reports.operation_record import OperationRecord
 from agent.core.enums import GROWTH_REASON
-from agent.system.operation_record import OperationRecord
 from tests.api.example_reports import hierarchy, peer, resources, status
 
 BROKEN = {"fs-dir1": ResourceOnNode(state="OSF", why="exited with 1")}

@@ -21,10 +21,10 @@ from agent.arbiters.contract import ArbiterUnavailableError
 from agent.comm.keys import KEY_BYTES, Keyring
 from agent.core.effects import Kind, Notice, Severity, notify
 from agent.core.ids import Instant
-from agent.core.phrases import Text
+from agent.core.text.phrases import Text
 from agent.i18n import in_english
-from agent.services import name_collision
-from agent.services.name_collision import SETTLED_POLLS, NameCollisionDetector
+from agent.services.account import name_collision
+from agent.services.account.name_collision import SETTLED_POLLS, NameCollisionDetector
 from tests.arbiters.benches import Bench
 from tests.arbiters.fake import ScriptedArbiter, ScriptedStore, StoreFault
 from tests.support.in_process_agent import ME, PEER, read_config, write_config

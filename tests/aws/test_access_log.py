@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from agent.api.reports import aws_access
+from agent.api.reports.aws_access import AccessFailure
 from agent.aws.access_log import AccessLog
 from agent.aws.errors import AwsError, AwsFault, error_from_response
-from agent.system import aws_access
-from agent.system.aws_access import AccessFailure
 
 
 def response(code: str, text: str = "", role: str | None = None) -> AwsError:

@@ -51,7 +51,7 @@ def imported_heavy_modules(code: str, *arguments: str) -> list[str]:
 def test_cli_subcommand_imports_no_aws_libraries(tmp_path: Path, command: str) -> None:
     """Run the subcommand to completion through `main`, with no agent listening on the socket."""
     code = f"""
-from agent.cli.exits import NO_AGENT
+from agent.terminal.exits import NO_AGENT
 from agent.cli.main import main
 assert main(["--socket", {str(tmp_path / "none.sock")!r}, {command!r}]) == NO_AGENT
 """

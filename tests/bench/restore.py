@@ -8,8 +8,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
-from agent.cli.guided.restore import staging
-from agent.cli.guided.restore.plan import estimate_copy
+from agent.backups.restore import staging
+from agent.backups.restore.plan import estimate_copy
 from tests.aws_server.cold_volume import ColdVolume
 from tests.bench.figures import Figure
 

@@ -9,7 +9,7 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
-from agent.cli.ui.screen import Page, Screen
+from agent.terminal.screen import Page, Screen
 
 GOLDEN = Path(__file__).parent / "golden"
 

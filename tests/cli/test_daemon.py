@@ -19,8 +19,8 @@ from typing import cast
 import psutil
 import pytest
 
-from agent import daemon
-from agent.runtime.agent import Agent
+from agent.daemon import main as daemon
+from agent.daemon.agent import Agent
 from tests.support.capabilities import READ_ANY_FILE, needs
 from tests.support.loopback import (
     AS_NOBODY,
@@ -137,10 +137,10 @@ def test_signal_during_startup_stops_agent(cluster: Loopback) -> None:
 
 SLOW_TO_LOAD = """
 import sys, time
-from agent import daemon
+from agent.daemon import main as daemon
 from agent.cli.main import main
 def slowly(module, load=daemon.import_module):
-    if module == "agent.api.views.facade":
+    if module == "agent.server.views.facade":
         print("it loads", flush=True)
         time.sleep(daemon.CLEANUP_TIMEOUT_S + 1)
     return load(module)

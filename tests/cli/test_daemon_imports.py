@@ -10,8 +10,8 @@ import pytest
 
 @pytest.mark.slow
 def test_daemon_import_defers_web_server_file_watcher_and_botocore() -> None:
-    late = ("agent.api.server", "uvicorn", "starlette", "watchdog", "botocore")
-    looking = f"import sys, agent.daemon; print([each for each in {late} if each in sys.modules])"
+    late = ("agent.server.main", "uvicorn", "starlette", "watchdog", "botocore")
+    looking = f"import sys, agent.daemon.main; print([each for each in {late} if each in sys.modules])"
     seen = subprocess.run(
         [sys.executable, "-c", looking], capture_output=True, text=True, timeout=20, check=True
     )

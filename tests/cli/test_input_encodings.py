@@ -14,14 +14,14 @@ import pytest
 
 from agent.api.transport.passwords import verify_password
 from agent.cli.main import main
-from agent.cli.setup.join import prompt_for_invitation
-from agent.cli.setup.join_protocol import Invitation
-from agent.cli.ui.terminal import confirm_by_typing
 from agent.comm import keys
 from agent.notify.connection import tls_context
 from agent.notify.contract import NotSentError
 from agent.notify.secretfile import MAX_SECRET_BYTES, read_secret
-from agent.system.pem import openssl_path
+from agent.provision.exchange.join import prompt_for_invitation
+from agent.provision.exchange.join_protocol import Invitation
+from agent.system.files.pem import openssl_path
+from agent.terminal.output import confirm_by_typing
 from recovery_kits.haproxy.certificates.pem import read_certificate
 from tests.notify.servers import make_certificate
 

@@ -221,7 +221,7 @@ def test_agent_runs_the_runtime_with_its_options(monkeypatch: pytest.MonkeyPatch
         calls.append(options)
         return 7
 
-    monkeypatch.setattr("agent.daemon.run", run)
+    monkeypatch.setattr("agent.daemon.main.run", run)
     assert main(["agent"]) == 7
     assert (
         main(["agent", "--config", "/c", "--node", "db-02", "--state-dir", "/s", "--runtime-dir", "/r"]) == 7

@@ -12,8 +12,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.api.routes.history import _parse_query
-from agent.api.routes.parameters import read_number
 from agent.api.transport.responses import HttpError
 from agent.cli.main import main
 from agent.cli.parser import parse_arguments, values
@@ -23,6 +21,8 @@ from agent.config.load import parse
 from agent.config.toml.durations import DAY_MS, format_duration
 from agent.config.toml.editor import TomlEditor
 from agent.config.unusable import find_unusable
+from agent.server.parameters import read_number
+from agent.server.routes.history import _parse_query
 from recovery_kits.registry import kits
 from tests.config.kit_examples import load_example
 from tests.config.typing_habits import retype

@@ -10,7 +10,7 @@ import pytest
 from agent.config.errors import ConfigError
 from agent.config.forms import NEW, Form, FormRequest
 from agent.config.load import parse
-from agent.executor.probe import Tolerance, build_probes
+from agent.executor.checks.probe import Tolerance, build_probes
 from tests.config.test_forms import ACTIVE, KITS, ROOT, TEXT
 
 

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli.guided.conventions import NewCluster, render_config
 from agent.config.diff import Plan, plan
 from agent.config.load import parse
 from agent.config.model import Config
 from agent.core.ids import NodeId, Tag
 from agent.core.locations import InService
+from agent.guided.conventions import NewCluster, render_config
 from recovery_kits.registry import kits
 from tests.config.parsing import parsed
 

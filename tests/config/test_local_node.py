@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from agent import daemon
 from agent.cli.main import main
 from agent.comm.keys import generate
 from agent.config.load import parse
 from agent.config.local_node import local_node, local_voter
+from agent.daemon import main as daemon
 from agent.system import hostname
 from recovery_kits.registry import kits
 

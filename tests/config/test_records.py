@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli.guided.conventions import NewCluster, notice_topic, render_config
 from agent.config import records
 from agent.config.diff import plan
 from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.config.model import Config
+from agent.guided.conventions import NewCluster, notice_topic, render_config
 from recovery_kits.registry import kits
 
 CLUSTER = """[comm_path.main]

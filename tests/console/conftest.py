@@ -15,11 +15,11 @@ import pytest
 from msgspec import structs
 
 from agent.api.reports import ConsoleReport, ConsoleUser, ConsoleWeb
-from agent.api.routes import stream
-from agent.api.server import serve_console
 from agent.api.transport import passwords, tokens
 from agent.console import ports as places
 from agent.console import server
+from agent.server.main import serve_console
+from agent.server.routes import stream
 from tests.api.fake_agent import FakeAgent, server_thread, wait_until_listening
 from tests.notify.servers import make_certificate
 from tests.support.ports import free_port

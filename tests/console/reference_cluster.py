@@ -15,15 +15,15 @@ from typing import Any
 
 import pytest
 
-from agent.api.server import serve_console
+from agent.api.requests.hosts import DiskState, HostReport
 from agent.api.transport import tokens
 from agent.console import ports, server
 from agent.core.enums import Holds
 from agent.core.ids import NodeId
-from agent.daemon import build_backend
+from agent.daemon.composition import build_backend
+from agent.guided.hosts import actions
 from agent.i18n import texts
-from agent.services.hosts import actions
-from agent.services.hosts.messages import DiskState, HostReport
+from agent.server.main import serve_console
 from recovery_kits.contract import Check, Kit
 from recovery_kits.registry import kits
 from tests.api.fake_agent import server_thread

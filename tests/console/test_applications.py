@@ -12,17 +12,17 @@ from unittest.mock import patch
 import msgspec
 import pytest
 
-from agent.cli.guided import recording
-from agent.cli.guided.steps import Step, StepError, describe_copy, recording_failure, run_plan
+from agent.api.reports.run_record import RECORD_VARIABLE
+from agent.api.requests.hosts import HostError, Protect, StartPlan, Survey, Unprotect
 from agent.cli.parser import parse_arguments
-from agent.cli.ui.sentences import Paragraph, Sentence
-from agent.cli.ui.terminal import ProgressLine
 from agent.console import ports
-from agent.core.phrases import message
+from agent.core.text.phrases import message
+from agent.guided import recording
+from agent.guided.hosts import actions, detached, guided_runs, system
+from agent.guided.steps import Step, StepError, describe_copy, recording_failure, run_plan
 from agent.i18n import texts
-from agent.services.hosts import actions, detached, guided_runs, system
-from agent.services.hosts.messages import HostError, Protect, StartPlan, Survey, Unprotect
-from agent.system.run_record import RECORD_VARIABLE
+from agent.terminal.output import ProgressLine
+from agent.terminal.sentences import Paragraph, Sentence
 from tests.api.example_reports import hierarchy, resources, status
 from tests.console.browser_pages import ConsolePage, page_problems
 from tests.console.guided_session import save_pictures

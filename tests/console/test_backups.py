@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.system.backup_view import Backup
+from agent.api.reports.backup_view import Backup
 from tests.api.mirror_reports import TAG, mirrored
 from tests.console.browser_pages import ConsolePage, page_problems
 

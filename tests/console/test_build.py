@@ -10,7 +10,7 @@ import tomllib
 
 import pytest
 
-from agent.core.phrases import message
+from agent.core.text.phrases import message
 from agent.i18n import texts
 from tests.console.browser_pages import ConsolePage, page_problems
 from tests.console.reference_cluster import (

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from agent.api.analysis import health
 from agent.api.reports import Advice, CauseEntry, Explained, ResourceOnNode, Statement, StatusReport
 from agent.api.reports.status import ClientPathView
+from agent.health import health
 from tests.api.analysis.test_cause_wording import LOW
 from tests.api.example_reports import hierarchy, resources, status
 from tests.api.verdict_cases import CASES

@@ -11,7 +11,7 @@ import pytest
 from agent.api.reports.inspection import PoolSample, SampleReport
 from agent.console import charts
 from agent.console.charts import MAX_SERIES, SLOTS, MetricHistory
-from agent.services.inspection import KitSample
+from agent.server.backend.inspection import KitSample
 from tests.api.mirror_reports import TAG, mirrored
 from tests.api.pool_reports import with_balancer
 from tests.api.routes.schema_checks import api_request

@@ -16,22 +16,22 @@ from starlette.routing import Route
 
 from agent import i18n
 from agent.api import reports
-from agent.api.analysis.health import with_health
-from agent.api.incidents import sentences
+from agent.api.guest_view import FREE_TEXT, HIDDEN, NAMED_STRINGS, filter_report
 from agent.api.reports.balancers import PoolReport
+from agent.api.reports.causes import Cause
+from agent.api.reports.condition_view import ConditionView
 from agent.api.reports.mirrors import MirrorReport
+from agent.api.reports.pools import PoolShown
 from agent.api.reports.topology import TopologyReport
-from agent.api.routes.inspection import ResourceDetails
 from agent.api.transport import tokens
 from agent.console import ports as places
 from agent.console import server
 from agent.console.upstream import Upstream
 from agent.core.effects import Kind
-from agent.core.phrases import Phrase, message
-from agent.pools.reports import PoolShown
-from agent.system.causes import Cause
-from agent.system.condition_view import ConditionView
-from agent.system.guest_view import FREE_TEXT, HIDDEN, NAMED_STRINGS, filter_report
+from agent.core.text.phrases import Phrase, message
+from agent.health.health import with_health
+from agent.health.incidents import sentences
+from agent.server.routes.inspection import ResourceDetails
 from tests.api.analysis.test_health import BALANCED, backends
 from tests.api.fake_agent import server_thread
 from tests.console.conftest import Node, wait_until_port_listens

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.api.reports import ArbiterView
-from agent.pools.reports import InstanceView
+from agent.api.reports.pools import InstanceView
 from tests.api.example_reports import status
 from tests.api.mirror_reports import kit_details
 from tests.api.pool_reports import balancer_details, managed_pool, with_balancer

@@ -9,10 +9,10 @@ import pytest
 from msgspec.structs import replace
 
 from agent.api.reports import EventView, ResourceOnNode, StatusReport
-from agent.core.phrases import message
+from agent.api.reports.filesystem_view import FilesystemView
+from agent.api.reports.service_view import ServiceView
+from agent.core.text.phrases import message
 from agent.i18n import in_english
-from agent.system.filesystem_view import FilesystemView
-from agent.system.service_view import ServiceView
 from tests.api.example_reports import event, hierarchy, resources, status
 from tests.api.verdict_cases import with_batch_resource
 from tests.console.browser_pages import ConsolePage, page_problems

@@ -8,8 +8,8 @@ import pytest
 from msgspec import structs
 
 from agent.api.reports import TaskView
+from agent.api.reports.condition_view import ConditionView
 from agent.core.messages import AskKit, BringInService, TakeOutOfService
-from agent.system.condition_view import ConditionView
 from tests.api.example_reports import hierarchy, resources, status
 from tests.api.mirror_reports import DISK, IN_SYNC, mirrored, replica_view, source_details, target_details
 from tests.api.pool_reports import managed_pool

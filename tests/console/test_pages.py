@@ -12,7 +12,7 @@ from msgspec import structs
 
 from agent.api.reports import EventView, StatusReport
 from agent.core.messages import AskKit
-from agent.core.phrases import message
+from agent.core.text.phrases import message
 from tests.api.example_reports import event, hierarchy, status
 from tests.api.mirror_reports import IN_SYNC, kit_details, mirrored, source_details, target_details
 from tests.api.pool_reports import FIRST, balancer_details, managed_pool, with_balancer

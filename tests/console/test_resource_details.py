@@ -14,7 +14,7 @@ from agent.api.reports import MaintenanceView
 from agent.api.transport import tokens
 from agent.core.messages import Maintain
 from agent.executor.activity import ActionResult, OutputLine
-from agent.services.inspection import Activity
+from agent.server.backend.inspection import Activity
 from tests.api.example_reports import hierarchy, status
 from tests.console.browser_pages import ConsolePage, page_problems
 from tests.console.conftest import Node

@@ -15,14 +15,14 @@ import pytest
 from msgspec import structs
 
 from agent.api.reports import ConsoleReport, ConsoleWeb
+from agent.api.requests.hosts import Survey
 from agent.api.transport import tokens
 from agent.console import ports, server, upstream
 from agent.console.server import process_start_time
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import BringInService, TakeOutOfService
-from agent.services.hosts import mirror_setup, system
-from agent.services.hosts.actions import execute
-from agent.services.hosts.messages import Survey
+from agent.guided.hosts import mirror_setup, system
+from agent.guided.hosts.actions import execute
 from tests.api.example_reports import hierarchy, resources, status
 from tests.api.mirror_reports import mirrored
 from tests.console.conftest import ADMIN_SECRET, SECRET, Node

@@ -10,12 +10,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from agent.api.analysis.verdict import with_verdicts
 from agent.api.reports import AnswerReport, StatusReport
+from agent.api.reports.pools import InstanceView, PoolShown
 from agent.api.reports.topology import TopologyReport
 from agent.api.transport.tokens import Role
 from agent.decoding import convert
-from agent.pools.reports import InstanceView, PoolShown
+from agent.health.verdict import with_verdicts
 from tests.api.pool_reports import managed_pool
 from tests.api.verdict_cases import CASES
 from tests.console import topology_scenes as scenes

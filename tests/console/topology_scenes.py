@@ -7,14 +7,14 @@ from typing import Any
 
 import msgspec
 
-from agent.api.analysis.health import with_health
-from agent.api.analysis.replicas import with_replication
 from agent.api.reports import StatusReport
 from agent.api.reports.balancers import PoolReport
 from agent.api.reports.evidence import Evidence
 from agent.api.reports.mirrors import MirrorReport
 from agent.api.reports.topology import TopologyReport
 from agent.decoding import convert
+from agent.health.health import with_health
+from agent.health.replicas import with_replication
 
 Scene = dict[str, Any]  # The JSON of the reports "status", "topology", "mirrors" and "pools".
 PATHS = ("eni-0", "eni-1")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from agent.core.effects import Kind, Notice
 from agent.core.enums import Action, ResourceState
 from agent.core.ids import NodeId, Tag
-from agent.core.policy.eligibility import ineligibility_reason
+from agent.core.policy.ownership.eligibility import ineligibility_reason
 from tests.core.reference import GROUPWARE, A
 from tests.simulated.world import World
 

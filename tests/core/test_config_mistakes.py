@@ -19,8 +19,8 @@ from agent.core.messages import (
     TakeOutOfService,
 )
 from agent.core.model import Resource, Thing
-from agent.core.phrases import message
-from agent.core.policy.eligibility import ineligibility_reason
+from agent.core.policy.ownership.eligibility import ineligibility_reason
+from agent.core.text.phrases import message
 from agent.i18n import in_english
 from tests.core.host import ADDRESS, APP, CLUSTER, DB, DISK, ME, PEER, SPEC, Host, with_resources
 from tests.core.peer_reports import standby

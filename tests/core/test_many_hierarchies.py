@@ -12,15 +12,15 @@ from agent.core.authority import owner as owner_role
 from agent.core.authority.arbiter_vote import RETRY_MS
 from agent.core.authority.standing_grants import StandingGrants
 from agent.core.authority.state import Stage
-from agent.core.batching import MAX_EVENTS, Batcher
 from agent.core.effects import Effect, Kind, Persist, Publish, Send
 from agent.core.enums import Quorum
 from agent.core.events import Batch, Event, HeartbeatHeard, Persisted, ReportHeard, Stopping, Tick
 from agent.core.ids import FOREVER, HierarchyId, Instant, NodeId, PathId, Tag, later
+from agent.core.incremental.batching import MAX_EVENTS, Batcher
 from agent.core.messages import BringInService, Report, TakeOutOfService, VoteRequest, VoteState
 from agent.core.model import Cluster, CommPath, Heartbeat, Hierarchy, Resource
 from agent.core.node import Node
-from agent.core.policy import takeover
+from agent.core.policy.ownership import takeover
 from agent.storage.journal_codec import decode_entry, encode_entry
 from tests.simulated.machine import Agent, Machine
 from tests.simulated.ownership import OwnershipChecker

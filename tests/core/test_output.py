@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from agent.core.output import attach_output, drop_output, find_output, reveal_output, with_output
-from agent.core.phrases import message
+from agent.core.text.output import attach_output, drop_output, find_output, reveal_output, with_output
+from agent.core.text.phrases import message
 from agent.i18n import LANGUAGES, in_english, texts
-from agent.services.pools.messages import WorkerReport
+from agent.pools.messages import WorkerReport
 
 REASON = attach_output(message("about", what="db", why="start exited with code 1"), "bad {password}")
 FAILOVER = message("failing-over", to="b", why=REASON)

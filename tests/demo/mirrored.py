@@ -12,8 +12,8 @@ from agent.api.reports import TimelineReport
 from agent.api.reports.mirrors import ResyncDetails
 from agent.cli.show.timeline import timelines_page
 from agent.cli.ui.mirror import mirrors_page
-from agent.cli.ui.screen import Screen
 from agent.cli.ui.status import status_page
+from agent.terminal.screen import Screen
 from tests.demo.helpers import (
     DemoMetrics,
     is_eligible,

@@ -6,8 +6,6 @@ from argparse import Action, ArgumentParser
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 
-from agent.cli.exits import MEANINGS
-from agent.cli.operate import snapshot_doctor
 from agent.cli.parser import build_parser
 from agent.cli.parser.introspection import (
     Subcommand,
@@ -17,8 +15,10 @@ from agent.cli.parser.introspection import (
     shared_options,
 )
 from agent.cli.parser.overview import grouped_subcommands
+from agent.cli.setup import snapshot_doctor
 from agent.cli.setup.doctor import KAGE_CHECK
 from agent.doctor.checks import CHECKS
+from agent.terminal.exits import MEANINGS
 
 INTRODUCTION = """\
 # `kage` command reference

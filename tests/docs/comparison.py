@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from html import escape
 from statistics import median
 
-from agent.api.analysis.timeline_svg import STYLE, svg_text
+from agent.health.history.timeline_svg import STYLE, svg_text
 from tests.bench.figures import Figure
 
 WIDTH, LEFT, RIGHT, ROW, HEAD = 860, 210, 90, 20, 34  # In pixels.

@@ -14,8 +14,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from agent.api.analysis import timeline_svg
-from agent.api.analysis.timeline_svg import Bar, ChartRow
+from agent.health.history import timeline_svg
+from agent.health.history.timeline_svg import Bar, ChartRow
 
 PICTURE = Path(__file__).parents[2] / "docs" / "images" / "failover.svg"
 

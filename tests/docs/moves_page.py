@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from agent.runtime.move_checks import MOVE_CHECKS, Check, MoveCause
+from agent.moves.move_checks import MOVE_CHECKS, Check, MoveCause
 
 HEADER = "| Cause | Checks, in order | If forced |\n|---|---|---|\n"
 CAUSES = {

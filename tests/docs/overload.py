@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from html import escape
 
-from agent.api.analysis.timeline_svg import STYLE, svg_text
+from agent.health.history.timeline_svg import STYLE, svg_text
 
 WIDTH, LEFT, RIGHT, ROW, HEAD = 860, 210, 150, 20, 34  # In pixels.
 TITLE = "Response time by request class at twice the capacity of the backends"

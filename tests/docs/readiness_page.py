@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agent.system.readiness_checks import CHECKS, Alarm, CheckId, Move, Row
+from agent.api.reports.readiness_checks import CHECKS, Alarm, CheckId, Move, Row
 
 INTRODUCTION = """# Findings of the readiness check
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from itertools import combinations_with_replacement
 
 from agent.core.enums import Holds
-from agent.core.policy.replica_rules import Replica, ReplicaSet
+from agent.core.policy.replicas.replica_rules import Replica, ReplicaSet
 
 INTRODUCTION = """# Mirror replica states and allowed commands
 

@@ -1,11 +1,11 @@
-"""Generates the list of stores in docs/development/formats.md from `agent.system.stores`."""
+"""Generates the list of stores in docs/development/formats.md from `agent.storage.stores`."""
 
 from __future__ import annotations
 
 import re
 from pathlib import Path
 
-from agent.system.stores import Place, Rule, StoreKind
+from agent.storage.stores import Place, Rule, StoreKind
 
 PAGE = Path(__file__).parents[2] / "docs" / "development" / "formats.md"
 HEADER = "| File | Content | If unusable |\n|---|---|---|\n"

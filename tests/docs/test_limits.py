@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import re
 
-from agent.api.analysis import event_filter
-from agent.api.routes import plan
+from agent.api import event_filter
 from agent.api.transport import responses
 from agent.cli.setup import import_lifekeeper
 from agent.config import load
@@ -13,7 +12,8 @@ from agent.notify import secretfile
 from agent.process import output
 from agent.reconfig import apply
 from agent.reconfig import history as versions
-from agent.services import drill_store
+from agent.server.routes import plan
+from agent.services.drills import store as drill_store
 from agent.storage import notice_log
 from tests.docs.site import ROOT
 

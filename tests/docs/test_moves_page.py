@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agent.runtime.move_checks import MOVE_CHECKS, Check, MoveCause
+from agent.moves.move_checks import MOVE_CHECKS, Check, MoveCause
 from tests.docs.moves_page import TERMS, with_table
 from tests.docs.reference import FOLDER
 

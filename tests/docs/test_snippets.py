@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli.guided.conventions import NewCluster, render_config
 from agent.cli.parser import build_parser
 from agent.config.load import parse
+from agent.guided.conventions import NewCluster, render_config
 from recovery_kits.registry import kits
 from tests.docs.reference import FOLDER, PAGES
 from tests.docs.site import ROOT, pages

@@ -21,7 +21,7 @@ from agent.executor import actions as module
 from agent.executor.actions import ActionRunner
 from agent.executor.fault_injection import FaultInjector
 from agent.process.runner import Runner
-from agent.system.spawner import Lane, count_pending_spawns, spawn
+from agent.system.processes.spawner import Lane, count_pending_spawns, spawn
 from recovery_kits.contract import Check, KitError, Unanswered
 from tests.support.fake_kit import (
     TAG,

@@ -7,8 +7,8 @@ from math import inf
 import pytest
 
 from agent.core.enums import Health
-from agent.executor.adaptive_timeout import AdaptiveTimeout, CheckTimeoutError
-from agent.executor.health_checks import Verdict
+from agent.executor.checks.adaptive_timeout import AdaptiveTimeout, CheckTimeoutError
+from agent.executor.checks.health_checks import Verdict
 from recovery_kits.contract import Check
 
 

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from agent.core.messages import BringInService, TakeOutOfService
-from agent.core.phrases import message
-from agent.daemon import build_reloader
-from agent.executor.preflight import preflight_problems
+from agent.core.text.phrases import message
+from agent.daemon.main import build_reloader
+from agent.executor.starts.preflight import preflight_problems
 from recovery_kits.generic import GenericKit
 from tests.executor.test_controls import send_control
 from tests.reconfig.config_edits import WEB

@@ -12,7 +12,7 @@ import pytest
 from agent.core.effects import Answer
 from agent.core.ids import Tag
 from agent.core.messages import AskKit
-from agent.runtime.agent import Agent
+from agent.daemon.agent import Agent
 from recovery_kits.generic import GenericKit
 from tests.support.in_process_agent import ME, NAME, make_agent, running
 from tests.support.waiting import on_loop, until

@@ -9,15 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from agent.api.analysis.health import with_health
 from agent.api.reports.evidence import Evidence
 from agent.core.authority.contract import AuthorityStatus
 from agent.core.enums import PeerStanding
 from agent.core.ids import FOREVER, Tag
 from agent.core.messages import BringInService, ClientPathReport, TakeOutOfService
-from agent.core.policy.reachability import yield_record
+from agent.core.policy.moves.reachability import yield_record
+from agent.daemon.agent import Agent
 from agent.executor.drains import _Drain
-from agent.runtime.agent import Agent
+from agent.health.health import with_health
 from recovery_kits.sdk.drains import DrainsClients
 from tests.runtime.test_health_checks import web_config
 from tests.support.in_process_agent import ME, NAME, PEER, make_agent, make_backend, notices_of_kind, running

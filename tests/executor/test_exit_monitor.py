@@ -19,9 +19,9 @@ from unittest.mock import Mock
 import pytest
 
 from agent.core.ids import Tag
-from agent.executor import exit_monitor, labelled_processes, pidfd_watch
-from agent.executor.exit_monitor import ExitMonitor
-from agent.executor.labelled_processes import LabelledRun
+from agent.executor.processes import exit_monitor, labelled_processes, pidfd_watch
+from agent.executor.processes.exit_monitor import ExitMonitor
+from agent.executor.processes.labelled_processes import LabelledRun
 from agent.fencing.reset_scope import INITIAL_PID_NAMESPACE
 from agent.process.app_cgroup import AppCgroupMover
 from agent.process.labels import label_for, label_of

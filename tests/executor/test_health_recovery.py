@@ -11,8 +11,8 @@ import pytest
 from agent.config.schema.health_check import HealthCheckTable
 from agent.core.enums import Action, Outcome
 from agent.executor.actions import ActionRunner
-from agent.executor.health_checks import HealthMonitor
-from agent.executor.probe import Probe
+from agent.executor.checks.health_checks import HealthMonitor
+from agent.executor.checks.probe import Probe
 from recovery_kits.contract import Check
 from tests.support.fake_kit import TAG, ActionHarness, FakeKit, forever
 from tests.support.health_server import health_server, response

@@ -10,9 +10,9 @@ import pytest
 
 from agent.config.tables import ResourceTable
 from agent.core.effects import Severity
-from agent.executor import work_meter
-from agent.executor.probe import Probe, Symptom
-from agent.executor.work_meter import Work
+from agent.executor.checks.probe import Probe, Symptom
+from agent.executor.processes import work_meter
+from agent.executor.processes.work_meter import Work
 from recovery_kits.contract import Check
 from recovery_kits.sdk.units import RunsUnit
 from recovery_kits.sdk.workload import ShowsWorkload, Workload

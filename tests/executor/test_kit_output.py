@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from agent.core.enums import Action
-from agent.core.output import find_output
-from agent.executor.check_runner import run_check
+from agent.core.text.output import find_output
+from agent.executor.checks.check_runner import run_check
 from agent.executor.kit_output import separate_finding, separate_text
-from agent.executor.preflight import validate_resource
+from agent.executor.starts.preflight import validate_resource
 from agent.i18n import in_english
-from agent.runtime.readiness_findings import sort_findings
+from agent.readiness.findings import sort_findings
 from recovery_kits.contract import Check, CommandFailed, Finding, KitError
 from recovery_kits.ip.kit import IpKit
 from tests.support.fake_kit import FakeKit, action_harness, forever, raising, returning

@@ -7,9 +7,9 @@ import pytest
 
 from agent.config.schema.health_check import HealthCheckTable
 from agent.config.toml.host_port import HostPort
-from agent.executor import other_clients
-from agent.executor.other_clients import OtherClients
-from agent.executor.probe import Probe
+from agent.executor.checks import other_clients
+from agent.executor.checks.other_clients import OtherClients
+from agent.executor.checks.probe import Probe
 from tests.support.waiting import on_loop
 
 

@@ -15,15 +15,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.cli import exits
 from agent.config.tables import ResourceTable
-from agent.core.output import find_output
-from agent.executor import work_meter
-from agent.executor.other_clients import OtherClients
-from agent.executor.probe import Probe, Symptom
-from agent.executor.work_meter import Work
+from agent.core.text.output import find_output
+from agent.executor.checks.other_clients import OtherClients
+from agent.executor.checks.probe import Probe, Symptom
+from agent.executor.processes import work_meter
+from agent.executor.processes.work_meter import Work
+from agent.health.diagnosis.investigation import Investigator
 from agent.notify import notifier
-from agent.services.diagnosis.investigation import Investigator
+from agent.terminal import exits
 from recovery_kits.contract import Check
 from recovery_kits.sdk.traces import LeavesTraces, Traces
 from recovery_kits.sdk.workload import ShowsWorkload, Workload
@@ -94,7 +94,7 @@ def application(monkeypatch):
         return replace(original(table), remove_ms=12_000, restore_ms=30_000, recover_ms=30_000)
 
     monkeypatch.setattr("tests.support.virtual_cluster.system.VirtualKit", ObservedKit)
-    monkeypatch.setattr("agent.cli.common.polling.POLL_INTERVAL_S", 1.0)
+    monkeypatch.setattr("agent.terminal.waiting.polling.POLL_INTERVAL_S", 1.0)
     monkeypatch.setattr(work_meter, "_read_counters", read_counters)
     monkeypatch.setattr(ResourceTable, "core_limits", core_limits)
     return application

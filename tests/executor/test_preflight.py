@@ -7,7 +7,7 @@ from typing import Any
 
 from agent.core.ids import Tag
 from agent.executor.factory import KitFactory
-from agent.executor.preflight import find_alias_conflicts, preflight_problems
+from agent.executor.starts.preflight import find_alias_conflicts, preflight_problems
 from recovery_kits.contract import Kit
 from recovery_kits.filesystem import FilesystemKit
 from recovery_kits.filesystem.device import FilesystemParameters

@@ -13,16 +13,16 @@ import pytest
 
 from agent.config.schema.health_check import HealthCheckTable
 from agent.core.enums import Health
-from agent.core.output import join_output
-from agent.executor.health_checks import Verdict
-from agent.executor.http_response import (
+from agent.core.text.output import join_output
+from agent.executor.checks.health_checks import Verdict
+from agent.executor.checks.http_response import (
     MAX_BODY_BYTES,
     MAX_RESPONSE_BYTES,
     BadResponseError,
     Response,
     parse_response,
 )
-from agent.executor.probe import Probe
+from agent.executor.checks.probe import Probe
 from agent.process.runner import Runner
 from recovery_kits.contract import Aws, Check, Run, Tools
 from recovery_kits.linux import connections

@@ -14,8 +14,8 @@ from agent.core.enums import Holds, PeerStanding
 from agent.core.ids import NodeId, Tag
 from agent.core.messages import BringInService, ReplicaReport, TakeOutOfService
 from agent.core.model import Resource
+from agent.daemon.agent import Agent
 from agent.executor.replicas import InSyncSets
-from agent.runtime.agent import Agent
 from agent.storage.state import Store, StoreError
 from recovery_kits.contract import NotAgreed
 from recovery_kits.generic import GenericKit
@@ -30,7 +30,9 @@ pytestmark = pytest.mark.slow
 def replicated(monkeypatch: pytest.MonkeyPatch) -> None:
     """Mark the generic kit as replicated, and let it start without an in-sync replica."""
     monkeypatch.setattr(GenericKit, "replicated", True)
-    monkeypatch.setattr("agent.core.policy.eligibility.replica_defect", lambda _context, _name: None)
+    monkeypatch.setattr(
+        "agent.core.policy.ownership.eligibility.replica_defect", lambda _context, _name: None
+    )
 
 
 def resource(agent: Agent) -> Resource:

@@ -13,7 +13,7 @@ import pytest
 from agent.config.load import parse
 from agent.core.ids import NodeId, Tag
 from agent.executor.factory import KitFactory
-from agent.executor.restore_gate import MARKER, RestoreGate, start_lock_path
+from agent.executor.starts.restore_gate import MARKER, RestoreGate, start_lock_path
 from recovery_kits.contract import Unanswered
 from recovery_kits.registry import kits
 from tests.cli.operate.snapshot_config import CONFIG

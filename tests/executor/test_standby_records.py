@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from agent.core.messages import TakeOutOfService
-from agent.runtime.agent import Agent
+from agent.daemon.agent import Agent
 from recovery_kits.generic import GenericKit
 from tests.reconfig.config_edits import WEB
 from tests.support.in_process_agent import (

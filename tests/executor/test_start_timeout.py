@@ -16,11 +16,13 @@ from agent.core.effects import Kind, Notice, Severity, StartAction
 from agent.core.enums import Action, Outcome
 from agent.core.events import ActionFinished
 from agent.core.ids import ActionId, HierarchyId
-from agent.executor import actions, health_checks, start_watch
+from agent.executor import actions
 from agent.executor.actions import ActionRunner
-from agent.executor.health_checks import HealthMonitor
-from agent.executor.probe import Probe
-from agent.executor.start_history import longest_recent_start_ms
+from agent.executor.checks import health_checks
+from agent.executor.checks.health_checks import HealthMonitor
+from agent.executor.checks.probe import Probe
+from agent.executor.starts import start_watch
+from agent.executor.starts.start_history import longest_recent_start_ms
 from agent.storage.notice_log import LoggedNotice
 from agent.system.clock import boottime_ms
 from recovery_kits.contract import Check, KitError, WorksInPart

@@ -17,14 +17,14 @@ from agent.cli.main import main
 from agent.comm import keys
 from agent.config.load import parse
 from agent.core.ids import NodeId, Tag
-from agent.executor import data_placement
-from agent.executor.data_placement import Placement, StorageMap, links_of, resolve
 from agent.executor.factory import KitFactory
-from agent.executor.preflight import preflight_problems
-from agent.executor.takeover import Expectations, TakeoverVerifier
+from agent.executor.starts import data_placement
+from agent.executor.starts.data_placement import Placement, StorageMap, links_of, resolve
+from agent.executor.starts.preflight import preflight_problems
+from agent.executor.starts.takeover import Expectations, TakeoverVerifier
 from agent.process.runner import Runner
-from agent.runtime.comparison.file_rules import ABSENT
-from agent.runtime.fingerprint import HostFacts
+from agent.readiness.comparison.file_rules import ABSENT
+from agent.readiness.comparison.fingerprint import HostFacts
 from recovery_kits.contract import DataPath, Kit, NeededFile, Same
 from recovery_kits.filesystem import validation
 from recovery_kits.filesystem.device import Device, FilesystemParameters

@@ -14,7 +14,7 @@ import pytest
 
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.model import Hierarchy, Resource
-from agent.executor.usage import UsageMeter
+from agent.executor.processes.usage import UsageMeter
 from agent.process import app_cgroup
 from agent.process.resource_cgroup import ControlGroup
 from tests.support.control_groups import apps

@@ -8,7 +8,7 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
-from agent.executor.work_meter import Work, WorkMeter
+from agent.executor.processes.work_meter import Work, WorkMeter
 from recovery_kits.sdk.workload import Workload
 
 

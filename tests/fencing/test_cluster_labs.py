@@ -15,7 +15,7 @@ import pytest
 from agent.config.errors import BadParameter
 from agent.config.schema.fencing import ClusterLabsTarget
 from agent.core.ids import NodeId
-from agent.core.output import join_output
+from agent.core.text.output import join_output
 from agent.fencing import cluster_labs
 from agent.fencing.cluster_labs import ClusterLabsFence
 from agent.fencing.contract import FenceFailedError, FenceUnconfirmedError

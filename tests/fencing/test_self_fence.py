@@ -18,7 +18,7 @@ from agent.config.model import SelfFence
 from agent.core.enums import OnAuthorityLost
 from agent.fencing import self_fence
 from agent.fencing.self_fence import fence_self
-from agent.system import command as process
+from agent.system.processes import command as process
 
 pytestmark = pytest.mark.slow
 

@@ -16,11 +16,11 @@ import pytest
 from agent.config.schema.notify import NotifyTable
 from agent.core.effects import Kind
 from agent.core.enums import REASONS, Outcome, PeerStanding
-from agent.core.phrases import message
+from agent.core.text.phrases import message
 from agent.i18n import LANGUAGES, catalogue_path, texts
-from agent.pools.model import Mode
-from agent.pools.planner import ChangeReason
-from agent.services.scheduled_events import MESSAGE_SUFFIXES
+from agent.plan.pools.model import Mode
+from agent.plan.pools.planner import ChangeReason
+from agent.services.account.scheduled_events import MESSAGE_SUFFIXES
 
 
 def leaves(value: object, path: str = "") -> Iterator[tuple[str, str]]:
@@ -73,10 +73,12 @@ def message_calls() -> Iterator[tuple[str, set[str], str]]:
     A call whose ID is computed yields one item for each possible ID.
     """
     root = Path(__file__).parents[2]
-    kits = (path for path in root.glob("recovery_kits/**/*.py") if "agent.core.phrases" in path.read_text())
+    kits = (
+        path for path in root.glob("recovery_kits/**/*.py") if "agent.core.text.phrases" in path.read_text()
+    )
     for path in sorted((*root.glob("agent/**/*.py"), *kits)):
         source = path.read_text()
-        for call in ast.walk(ast.parse(source)) if "from agent.core.phrases import" in source else ():
+        for call in ast.walk(ast.parse(source)) if "from agent.core.text.phrases import" in source else ():
             if isinstance(call, ast.Call) and isinstance(call.func, ast.Name) and call.func.id == "message":
                 facts = {str(each.arg) for each in call.keywords}
                 yield from ((id_, facts, f"{path}:{call.lineno}") for id_ in possible_ids(call.args[0]))

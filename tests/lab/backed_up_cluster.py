@@ -6,7 +6,7 @@ import subprocess
 import time
 from collections.abc import Callable
 
-from agent.cli.guided.restore.account import device_link
+from agent.backups.restore.account import device_link
 from tests.lab.disk import Disk
 from tests.lab.guest import Guest, GuestProcess
 from tests.lab.mirrored_cluster import ORDER, TAG, WAIT_TIMEOUT_S, MirroredCluster

@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable
 from pathlib import Path
 
-from agent.cli.guided.restore.account import device_link
+from agent.backups.restore.account import device_link
 from tests.lab import debian
 from tests.lab.instances import NewInstances
 from tests.lab.page import WORKSTATION

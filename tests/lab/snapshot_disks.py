@@ -10,8 +10,8 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-from agent.cli.guided.restore.account import device_link
-from agent.cli.operate.snapshot_policy import TEMPORARY
+from agent.backups.policy import TEMPORARY
+from agent.backups.restore.account import device_link
 from tests.aws_server import World
 from tests.aws_server.faults import Rule
 from tests.lab import disk

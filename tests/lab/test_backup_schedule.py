@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.cli.operate.snapshot_retention import SCHEDULED, TESTED
+from agent.backups.retention import SCHEDULED, TESTED
 from tests.lab.backed_up_cluster import DATA, BackedUpCluster
 from tests.machines.reference import HIERARCHY, NODES
 from tests.support.logs import LOGS

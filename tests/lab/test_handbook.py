@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from agent.cli.guided.restore.account import device_link
+from agent.backups.restore.account import device_link
 from recovery_kits.mirror.boot_assembly import PLACEHOLDER
 from tests.lab import image
 from tests.lab.cluster import GuestClient

@@ -36,7 +36,7 @@ FSCK = {"ext4": "e2fsck -f -n", "xfs": "xfs_repair -n"}
 NO_UDEV = "export DM_DISABLE_UDEV=1"
 MOUNT_COPY = """
 import pathlib, subprocess, sys
-from agent.cli.guided.restore.copies import open_copies
+from agent.backups.restore.copies import open_copies
 tag, cluster, point = sys.argv[1:]
 with open_copies({tag: pathlib.Path("/dev/loop0")}, cluster) as copies:
     subprocess.run(copies[tag].mount_command(point, "ro"), check=True)

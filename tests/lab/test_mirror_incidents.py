@@ -15,7 +15,7 @@ from itertools import cycle, takewhile
 
 import pytest
 
-from agent.api.analysis.mirror_warnings import mirror_warnings
+from agent.health.mirror_warnings import mirror_warnings
 from tests.lab.disk import some
 from tests.lab.lab import DEFAULT_GUEST
 from tests.lab.mirror_lab import kill_server

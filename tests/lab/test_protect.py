@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli.guided.conventions import route_table_tag
+from agent.guided.conventions import route_table_tag
 from tests.lab import debian, image
 from tests.lab.guest import Guest
 from tests.lab.instances import DISK, Instances
@@ -52,7 +52,7 @@ KILLING_SYNC = '#!/bin/sh\n/bin/sync "$@"\nif CONDITION; then rm $0; ALSO; kill 
 CANCEL_REPETITION = "systemctl stop 'kagemusha-resume-*'"
 # Starting a process is so slow in a guest that the default checks of a whole application would saturate it.
 KAGE_FOR_GUESTS = """#!/opt/kagemusha/bin/python -I
-from agent.cli.guided.protect import tables
+from agent.protect import tables
 from agent.cli.main import main
 render, slow = tables.resource_table, {"check_interval": "60s", "timeouts": {"quick_check": "120s"}}
 tables.resource_table = lambda name, tag, comment, keys: render(

@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from agent.cli.guided.restore.account import device_link
+from agent.backups.restore.account import device_link
 from tests.lab.cluster import GuestClient
 from tests.lab.disk import Disk
 from tests.lab.guest import Guest

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 
 import pytest
 
-from agent.cli.operate.snapshot_retention import HOLD, TESTED
-from agent.executor.restore_gate import MARKER
+from agent.backups.retention import HOLD, TESTED
+from agent.executor.starts.restore_gate import MARKER
 from tests.lab.backed_up_cluster import DATA, ROOT, BackedUpCluster
 from tests.lab.disk import some
 from tests.lab.guest import GuestProcess
@@ -29,7 +29,7 @@ FILES = [f"{ROOT}/{name}" for name in "abcd"]  # Each has the word "old" in the 
 # Runs `kage`, but stops it at the Nth call of a function. The arguments are the function's name and N.
 PAUSING_KAGE = """
 import os, pathlib, sys, time
-from agent.cli.guided.restore import exchange, formatting, staging
+from agent.backups.restore import exchange, formatting, staging
 from agent.cli.main import main
 name, left = sys.argv[1], int(sys.argv[2])
 owners = {"rename": pathlib.Path, "_copy_chunk": staging.StagedCopy, "create": formatting}

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from agent.cli.operate.snapshot_manifest import MANIFEST
-from agent.cli.operate.snapshot_retention import HOLD
+from agent.backups.manifest import MANIFEST
+from agent.backups.retention import HOLD
 from tests.lab.backed_up_cluster import ROOT, BackedUpCluster
 from tests.lab.disk import some
 from tests.lab.mirrored_cluster import OTHER, TAG, WAIT_TIMEOUT_S

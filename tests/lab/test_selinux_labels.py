@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli.guided.restore.account import device_link
+from agent.backups.restore.account import device_link
 from tests.lab.cluster import GuestClient
 from tests.lab.enforcing import WITH_ARBITER, EnforcingGuest, EnforcingInstances, open_lab
 from tests.lab.postgresql_example import WAIT_TIMEOUT_S
@@ -93,10 +93,10 @@ chcon -t unlabeled_t /mnt/deep/point
 /opt/kagemusha/bin/python -I - <<'END'
 import subprocess
 from pathlib import Path
-from agent.cli.guided.protect import context_mount
-from agent.cli.guided.protect.tree_copy import TreeCopy, differs
-from agent.cli.guided.restore.staging import StagedCopy, Tree
-from agent.services.hosts.directories import put_back
+from agent.protect import context_mount
+from agent.guided.hosts.tree_copy import TreeCopy, differs
+from agent.backups.restore.staging import StagedCopy, Tree
+from agent.guided.hosts.directories import put_back
 from recovery_kits.linux.selinux import label_note
 pages, mount, back = Path("{PAGES}"), Path("/media/context"), Path("/var/lib/returned")
 assert context_mount.describe(mount, [str(pages)])

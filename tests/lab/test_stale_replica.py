@@ -8,7 +8,7 @@ import shutil
 
 import pytest
 
-from agent.api.analysis.mirror_warnings import mirror_warnings
+from agent.health.mirror_warnings import mirror_warnings
 from tests.lab.disk import some
 from tests.lab.mirrored_cluster import OTHER, TAG, WAIT_TIMEOUT_S, MirroredCluster
 from tests.machines.records import RecordWriter

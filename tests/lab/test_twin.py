@@ -9,7 +9,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from agent.cli.guided.conventions import route_table_tag
+from agent.guided.conventions import route_table_tag
 from tests.apps.site import COMMAND_TIMEOUT_S, OWNER, TWIN, WITNESS, StepError, eventually, run_script
 from tests.apps.twin.events import choose_story
 from tests.apps.twin.sides import Service

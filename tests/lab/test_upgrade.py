@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from agent.cli.operate.snapshot_retention import TESTED
+from agent.backups.retention import TESTED
 from agent.core.effects import Kind
 from packages.wheel import wheel_version
 from tests.lab import image

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli.guided.conventions import NewCluster, render_config
 from agent.config.diff import plan
 from agent.config.errors import ConfigError
 from agent.config.load import parse
@@ -26,6 +25,7 @@ from agent.config.schema.notify import (
 from agent.core.effects import Kind, Severity
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.locations import InService
+from agent.guided.conventions import NewCluster, render_config
 from agent.notify.permissions import notice_permissions
 from tests.config.fakes import GOOD, KITS, SOURCE
 

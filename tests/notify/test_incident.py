@@ -14,7 +14,7 @@ from agent.config.schema.notify import NotifyTable, SmtpParameters
 from agent.core.effects import Kind, Notice, Severity
 from agent.core.enums import Reason
 from agent.core.ids import HierarchyId, Instant, Tag
-from agent.core.phrases import message
+from agent.core.text.phrases import message
 from agent.notify.filters import NoticeFilter
 from agent.notify.incident import Announcement, Topic
 from agent.notify.mail import _build_email

@@ -9,7 +9,7 @@ import json
 import pytest
 
 from agent.core.effects import Kind, Severity
-from agent.core.phrases import message
+from agent.core.text.phrases import message
 from agent.i18n import texts
 from agent.notify.message import build_message, dropped_message, sample_message
 from agent.storage.notice_log import LoggedNotice

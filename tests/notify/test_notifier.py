@@ -14,13 +14,13 @@ import pytest
 
 from agent.config.model import Config
 from agent.core.effects import Kind, Severity
-from agent.daemon import build_reloader
+from agent.daemon.agent import Agent
+from agent.daemon.main import build_reloader
 from agent.notify.cloudwatch import NodeMetrics
+from agent.notify.conditions import Conditions
 from agent.notify.notifier import Notifier
-from agent.runtime.agent import Agent
 from agent.runtime.gauges import node_metrics
 from agent.storage.notice_log import NoticeLog
-from agent.system.conditions import Conditions
 from tests.notify.destinations import HOOK, script
 from tests.notify.messages import ME, notice
 from tests.notify.servers import raw_tcp_server, web_server

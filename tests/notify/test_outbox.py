@@ -17,7 +17,7 @@ import pytest
 from agent.config.schema.notify import NotifyTable
 from agent.core.effects import Kind, Severity
 from agent.core.ids import HierarchyId, Tag
-from agent.core.phrases import message
+from agent.core.text.phrases import message
 from agent.notify import outbox as module
 from agent.notify.contract import NotSentError
 from agent.notify.cursor import PositionFile

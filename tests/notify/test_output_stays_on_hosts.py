@@ -17,10 +17,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from agent.api.guest_view import filter_report
 from agent.cli.main import main
 from agent.cli.show import support
 from agent.storage.replay import DIFFERENT, replay
-from agent.system.guest_view import filter_report
 from tests.released.checkout import release_environment
 from tests.support.capabilities import CLONE, needs
 from tests.support.loopback import LONG_DEAD_AFTER, AgentProcess, loopback

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from agent.config.schema.notify import ScriptParameters
-from agent.core.output import join_output
+from agent.core.text.output import join_output
 from agent.notify.contract import NotSentError
 from agent.notify.script import ScriptDestination
 from tests.notify.messages import make_message

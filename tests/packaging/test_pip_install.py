@@ -71,7 +71,7 @@ def assert_installation_works(root: ScratchRoot, environment: Environment, versi
     assert "valid; cluster garoon" in root.run(f"{kage} --config {example}/cluster.toml check || test $? = 1")
     assert root.run(f"test -x {example}/scripts/cyde/restore && echo yes") == "yes\n"
     assert f"{environment.home}/share/doc/" in root.run(build_check(f"{environment.home}/bin/python"))
-    units = "from agent.cli.guided.units import *; print(*render_units(['/here/kage']).values())"
+    units = "from agent.provision.units import *; print(*render_units(['/here/kage']).values())"
     assert "\nExecStart=/here/kage agent\n" in root.run(f'cd /; {environment.home}/bin/python -c "{units}"')
 
 

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from agent.pools.drain import SESSION_IDLE_S, DrainLimits, DrainProgress, Stage, Traffic
+from agent.plan.pools.drain import SESSION_IDLE_S, DrainLimits, DrainProgress, Stage, Traffic
 
 LIMITS = DrainLimits(sessions_s=300, requests_s=60)
 

@@ -8,8 +8,8 @@ import pytest
 
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Hierarchy
-from agent.pools.model import InstanceState, Mode, PoolSpec, Worker
-from agent.pools.planner import (
+from agent.plan.pools.model import InstanceState, Mode, PoolSpec, Worker
+from agent.plan.pools.planner import (
     Change,
     ChangeReason,
     PlannerInput,
@@ -19,7 +19,7 @@ from agent.pools.planner import (
     plan_changes,
     still_needed,
 )
-from agent.pools.state import PoolState, Roll
+from agent.plan.pools.state import PoolState, Roll
 
 SHOP, MINUTE_MS = HierarchyId("shop"), 60_000
 ONE, TWO, THREE = (NodeId(f"app-0{i}") for i in (1, 2, 3))

@@ -11,11 +11,11 @@ import pytest
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Hierarchy
 from agent.i18n import in_english
-from agent.pools import rolling
-from agent.pools.model import InstanceState, PoolSpec, Worker
-from agent.pools.rolling import UNREACHABLE_TIMEOUT_MS, Halt, PoolObservation
-from agent.pools.state import PoolState, Roll, Step
-from agent.services.pools.commands import progress
+from agent.plan.pools import rolling
+from agent.plan.pools.model import InstanceState, PoolSpec, Worker
+from agent.plan.pools.rolling import UNREACHABLE_TIMEOUT_MS, Halt, PoolObservation
+from agent.plan.pools.state import PoolState, Roll, Step
+from agent.pools.commands import progress
 from tests.support.messages import english, shows
 
 SHOP = HierarchyId("shop")

@@ -10,9 +10,9 @@ import pytest
 
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Hierarchy
-from agent.pools.model import InstanceState, PoolSpec, Worker
-from agent.pools.planner import PlannerInput, Trend, apply_change, plan_changes
-from agent.pools.state import PoolState
+from agent.plan.pools.model import InstanceState, PoolSpec, Worker
+from agent.plan.pools.planner import PlannerInput, Trend, apply_change, plan_changes
+from agent.plan.pools.state import PoolState
 
 STEP_MS, HOUR_MS = 30_000, 3_600_000
 

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.pools.start_order import Together, ordering_constraints
+from agent.plan.pools.start_order import Together, ordering_constraints
 from tests.support.loopback import KAGE, ROOT
 from tests.support.waiting import wait_until
 from tests.support.workers import POOL_TIMEOUT_S, WorkerCluster, workers

@@ -22,7 +22,7 @@ LARGE_BYTES = spool.FILE_BYTES + 100_000
 RUNNER = re.compile(r"(self\.)?_?run(_program)?|[\w.]*(tools\.(run|start)|group\.run|\.run_command)")
 # The modules that use the result of a runner without parsing it.
 UNPARSED = {
-    "agent/executor/labelled_processes.py",  # It wraps the runner.
+    "agent/executor/processes/labelled_processes.py",  # It wraps the runner.
     "agent/process/resource_cgroup.py",  # It wraps the runner.
     "recovery_kits/sdk/output.py",
     "recovery_kits/databases/kit.py",  # The operator's health query may return any number of rows.
@@ -112,7 +112,12 @@ def test_product_uses_the_output_of_a_command_only_through_read_output() -> None
     for path in (*ROOT.glob("agent/**/*.py"), *ROOT.glob("recovery_kits/**/*.py")):
         name = str(path.relative_to(ROOT))
         source = path.read_text()
-        # The runner in agent.system.command returns an exit code, and output that is meant for messages.
-        if "await " in source and name not in UNPARSED and "agent.system.command import" not in source:
+        # The runner in agent.system.processes.command returns an exit code, and output that is meant for
+        # messages.
+        if (
+            "await " in source
+            and name not in UNPARSED
+            and "agent.system.processes.command import" not in source
+        ):
             found += [f"{name}:{line}" for line in find_used_results(source)]
     assert found == []

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from agent.cli import exits
+from agent.terminal import exits
 from tests.support.messages import english
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, simulate
 

@@ -14,8 +14,8 @@ import pytest
 from agent.config.edit import with_node, with_replacement_host
 from agent.config.load import digest_of
 from agent.core.identity_conflicts import fingerprints_to_report
-from agent.core.phrases import message
-from agent.daemon import build_reloader
+from agent.core.text.phrases import message
+from agent.daemon.main import build_reloader
 from agent.i18n import in_english
 from agent.reconfig.apply import CONFIGURATION, VALIDATE_TIMEOUT_S
 from agent.reconfig.drift import DRIFT_AFTER_S

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from agent.core.enums import PeerStanding
-from agent.core.output import find_output
-from agent.core.phrases import message
+from agent.core.text.output import find_output
+from agent.core.text.phrases import message
 from tests.support.in_process_agent import ME, PEER, notices_of_kind
 from tests.support.in_process_pair import DEAD_AFTER, WEB, InProcessNode, running_node, running_pair, text
 from tests.support.messages import fields, shows

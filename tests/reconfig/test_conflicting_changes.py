@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from agent.cli import exits
 from agent.runtime.result import Result
+from agent.terminal import exits
 from tests.support.virtual_cluster import Host, VirtualCluster, cluster_toml, resource_toml, simulate
 
 TEXT, NEEDS_RESTART = cluster_toml("abc"), cluster_toml("abc", paths=2)

@@ -10,7 +10,7 @@ import pytest
 from agent.core.enums import PeerStanding
 from agent.core.locations import in_service
 from agent.core.messages import BringInService, TakeOutOfService
-from agent.core.phrases import message
+from agent.core.text.phrases import message
 from agent.i18n import in_english
 from agent.reconfig import rolling_restart
 from agent.reconfig.active import read_saved_config

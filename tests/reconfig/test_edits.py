@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from agent.daemon import build_reloader
+from agent.daemon.agent import Agent
+from agent.daemon.main import build_reloader
 from agent.reconfig.reload import Reloader
 from agent.reconfig.startup import select_startup_config
-from agent.runtime.agent import Agent
 from tests.support.edits import (
     Edit,
     append_text,

@@ -11,7 +11,7 @@ import pytest
 from agent.config.errors import ConfigError
 from agent.core.ids import HierarchyId
 from agent.core.messages import Register
-from agent.daemon import build_reloader
+from agent.daemon.main import build_reloader
 from agent.reconfig.active import save_config
 from agent.reconfig.startup import select_startup_config
 from tests.reconfig.saved_registers import VERSION, save_registers

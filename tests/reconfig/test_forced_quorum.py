@@ -10,10 +10,10 @@ import pytest
 
 from agent.cli.common.arguments import read_options
 from agent.cli.parser import parse_arguments
-from agent.cli.setup import join
-from agent.cli.setup.bundle import create_bundle
 from agent.core.effects import Severity
 from agent.i18n import in_english
+from agent.provision.exchange import join
+from agent.provision.exchange.bundle import create_bundle
 from tests.support.virtual_cluster import ARBITER, VirtualCluster, cluster_toml, simulate
 
 GRACE = 'startup_grace = "5s"'

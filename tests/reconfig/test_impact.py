@@ -12,13 +12,13 @@ from agent.core.enums import Outcome, Switchback
 from agent.core.events import ActionFinished, Stopping, Tick
 from agent.core.ids import Instant
 from agent.core.node import Node
-from agent.core.output import join_output
-from agent.core.phrases import message
 from agent.core.state import Goal
-from agent.daemon import build_reloader
+from agent.core.text.output import join_output
+from agent.core.text.phrases import message
+from agent.daemon.main import build_reloader
 from agent.reconfig import reload as module
 from agent.reconfig import validation
-from agent.reconfig.impact import describe_lost_replicas, describe_moves, is_working
+from agent.reconfig.consequences.impact import describe_lost_replicas, describe_moves, is_working
 from agent.reconfig.reload import Reloader
 from tests.core.host import APP, CLUSTER, DB, ME, PEER, SPEC, Host
 from tests.core.peer_reports import standby

@@ -11,8 +11,8 @@ from agent.api.reports.plans import ENDLESS_MS
 from agent.config.load import parse
 from agent.core.locations import InService
 from agent.i18n import in_english, texts
-from agent.reconfig.host_addresses import find_missing_service_addresses
-from agent.reconfig.interruptions import ClientImpact
+from agent.reconfig.consequences.host_addresses import find_missing_service_addresses
+from agent.reconfig.consequences.interruptions import ClientImpact
 from recovery_kits.registry import kits
 from tests.support.messages import english
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, resource_toml, simulate

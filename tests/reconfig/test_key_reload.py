@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from agent.comm.keys import KEY_BYTES, Keyring
-from agent.core.phrases import message
-from agent.daemon import build_reloader
+from agent.core.text.phrases import message
+from agent.daemon.main import build_reloader
 from tests.support.in_process_agent import KEY, make_agent, notices_of_kind, running
 from tests.support.messages import fields, shows
 from tests.support.waiting import on_loop

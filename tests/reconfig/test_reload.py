@@ -16,9 +16,9 @@ from agent.config.model import Config
 from agent.core.effects import Kind
 from agent.core.events import Stopping
 from agent.core.messages import BringInService, TakeOutOfService
-from agent.core.output import join_output
-from agent.core.phrases import message
-from agent.daemon import build_reloader
+from agent.core.text.output import join_output
+from agent.core.text.phrases import message
+from agent.daemon.main import build_reloader
 from agent.reconfig import reload as module
 from agent.reconfig import validation
 from agent.reconfig.active import SAVED_KEYS_FILE, read_saved_config, save_config

@@ -13,13 +13,13 @@ import pytest
 
 from agent.config.model import Config
 from agent.core.effects import Kind
-from agent.daemon import build_reloader
+from agent.daemon.agent import Agent
+from agent.daemon.main import build_reloader
 from agent.notify.notifier import Notifier
 from agent.reconfig import reload
 from agent.reconfig.active import save_config
 from agent.reconfig.rejected_file import FileRejection
 from agent.reconfig.reload import Reloader
-from agent.runtime.agent import Agent
 from agent.runtime.supervisor import FatalError
 from tests.support.in_process_agent import NAME, make_agent, notices_of_kind, running
 from tests.support.waiting import on_loop, until
@@ -48,7 +48,7 @@ ENTRIES: dict[str, Callable[[Reloader, str, Path], Awaitable[object]]] = {
 
 @pytest.mark.parametrize("entry", ENTRIES)
 @pytest.mark.parametrize(
-    "step", ["agent.reconfig.reload.save_config", "agent.runtime.agent.Agent.activate_config"]
+    "step", ["agent.reconfig.reload.save_config", "agent.daemon.agent.Agent.activate_config"]
 )
 @on_loop
 async def test_failure_after_stopping_a_resource_ends_agent(

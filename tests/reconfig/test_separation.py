@@ -8,12 +8,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from agent.cli.guided.protect.tables import hierarchy_table, resource_table
 from agent.config.load import parse
 from agent.config.records import render_comment
-from agent.reconfig.detached_data import find_deleted_services, find_detached
+from agent.protect.tables import hierarchy_table, resource_table
+from agent.reconfig.consequences.detached_data import find_deleted_services, find_detached
+from agent.reconfig.consequences.separation import find_separations
 from agent.reconfig.history import HISTORY_FILE, Version
-from agent.reconfig.separation import find_separations
 from recovery_kits.contract import Check, Kit
 from recovery_kits.filesystem.kit import FilesystemKit
 from recovery_kits.linux.disks import BY_ID
@@ -170,7 +170,7 @@ def test_change_needs_exactly_the_override_of_its_harm(tmp_path, name):
 @pytest.mark.parametrize("keeps_mirror", [False, True])
 @pytest.mark.parametrize("target", ["vdx", "vdbb", "vdb", "vdb1", "md127", "dm-0", None])
 def test_uuid_is_rejected_only_if_it_names_an_unrelated_disk(tmp_path, monkeypatch, keeps_mirror, target):
-    monkeypatch.setattr("agent.reconfig.separation._DISK_LINKS", tmp_path)
+    monkeypatch.setattr("agent.reconfig.consequences.separation._DISK_LINKS", tmp_path)
     disk = tmp_path / "vdb"
     disk.touch()
     if target:
@@ -199,7 +199,7 @@ def test_outdated_mirror_is_recognised_under_another_link_of_its_volume(tmp_path
 
 
 def test_volume_without_a_mirror_may_be_named_by_the_uuid_of_a_new_disk(tmp_path, monkeypatch):
-    monkeypatch.setattr("agent.reconfig.separation._DISK_LINKS", tmp_path)
+    monkeypatch.setattr("agent.reconfig.consequences.separation._DISK_LINKS", tmp_path)
     (disk := tmp_path / "vdb").touch()
     (tmp_path / "by-uuid").mkdir()
     (tmp_path / "by-uuid/1").symlink_to("../vdx")

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import json
 
-from agent.cli import exits
 from agent.reconfig.participant import ConfigRequest
 from agent.runtime.request_status import Status
+from agent.terminal import exits
 from tests.support.virtual_cluster import (
     VirtualCluster,
     cluster_toml,

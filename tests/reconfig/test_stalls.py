@@ -12,12 +12,12 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from agent.cli import exits
+from agent.pools.hooks import HookRunner
+from agent.pools.messages import HookResult, UpdateHook
 from agent.reconfig.validation import ConfigRejectedError
 from agent.runtime.request_status import Status
-from agent.services.pools.hooks import HookRunner
-from agent.services.pools.messages import HookResult, UpdateHook
 from agent.system.blocking import DiskRunner
+from agent.terminal import exits
 from tests.support.virtual_cluster import Host, VirtualCluster, cluster_toml, resource_toml, simulate
 from tests.support.virtual_cluster.cluster import KEY_FILE
 

@@ -27,7 +27,7 @@ from agent.config.model import Config
 from agent.config.resolve import comm_paths
 from agent.core.ids import HierarchyId
 from agent.core.messages import Register
-from agent.daemon import build_reloader
+from agent.daemon.main import build_reloader
 from agent.reconfig import startup
 from agent.reconfig.active import SAVED_CONFIG_FILE, SAVED_KEYS_FILE, read_saved_config, save_config
 from agent.reconfig.startup import MissingHierarchyError, select_startup_config, select_startup_keys

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from agent.api.reports.operation_record import PROTECT, OperationRecord
 from agent.comm.comm import Comm
 from agent.core.protocol_version import OLDEST_SUPPORTED_VERSION
-from agent.system.operation_record import PROTECT, OperationRecord
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, simulate
 
 pytestmark = pytest.mark.slow

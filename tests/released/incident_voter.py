@@ -4,10 +4,10 @@ import json
 import sys
 
 import msgspec
-
 from agent.api.incidents.ledger import Ledger
 from agent.api.incidents.observations import observe
 from agent.api.incidents.tracker import IncidentTracker
+
 from agent.api.reports import StatusReport
 from agent.api.reports.evidence import Evidence
 from agent.core import protocol_version

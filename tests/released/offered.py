@@ -17,16 +17,16 @@ from typing import Any
 
 import msgspec
 
-from agent.api.analysis.prometheus import render_metrics
 from agent.api.reports import StatusReport
 from agent.api.reports.mirrors import MirrorReport
-from agent.api.routes.cluster import ClusterEndpoints
-from agent.api.routes.table import operations
-from agent.cli import exits
 from agent.cli.parser import build_parser
 from agent.config.toml.reader import parameters_of
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Action, Outcome, PathState, PeerStanding, Phase, Reason, ResourceState
+from agent.server.prometheus import render_metrics
+from agent.server.routes.cluster import ClusterEndpoints
+from agent.server.table import operations
+from agent.terminal import exits
 from recovery_kits import contract, registry
 from tests.api.fake_agent import FakeAgent
 from tests.released.class_names import released_name

@@ -12,17 +12,17 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from agent.api.views.drills import Drills
 from agent.arbiters import documents
-from agent.cli.setup.bundle import read_bundle
 from agent.comm import keys
 from agent.comm.rpc import PeerRpc
 from agent.core.ids import HierarchyId
+from agent.pools.replication import StateReplicator
+from agent.provision.exchange.bundle import read_bundle
 from agent.reconfig import active
 from agent.reconfig import history as versions
 from agent.runtime.context import ServiceContext
-from agent.services.drill_store import DrillStore
-from agent.services.pools.replication import StateReplicator
+from agent.server.views.drills import Drills
+from agent.services.drills.store import DrillStore
 from agent.storage.state import Store
 from tests.released.checkout import LATER_RELEASES, recorded
 from tests.released.plain import missing

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from agent.runtime.comparison.file_facts import MAX_HASHED_BYTES
+from agent.readiness.comparison.file_facts import MAX_HASHED_BYTES
 from tests.released.checkout import PREVIOUS_RELEASE, ROOT, release_environment
 from tests.runtime.test_file_rules import OTHER_FILES, SERVER_FILES, SETTINGS
 
@@ -20,11 +20,11 @@ import asyncio, sys
 from pathlib import Path
 from unittest.mock import AsyncMock
 import msgspec
-from agent.runtime.comparison.history import read_files
-from agent.runtime.comparison.scope import Scope
-from agent.runtime.essentials.code import CodeDigests, CodeTree
-from agent.runtime.fingerprint import HostFacts
-from agent.services.config_files.disk import read_file
+from agent.readiness.comparison.history import read_files
+from agent.readiness.comparison.scope import Scope
+from agent.readiness.essentials.code import CodeDigests, CodeTree
+from agent.readiness.comparison.fingerprint import HostFacts
+from agent.readiness.files.disk import read_file
 from recovery_kits.contract import Same
 
 async def main(root):

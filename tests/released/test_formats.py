@@ -22,9 +22,9 @@ from agent.comm.codec import (
 )
 from agent.core.ids import NodeId
 from agent.core.messages import RpcRequest, RpcResponse
+from agent.pools import messages
 from agent.reconfig import vote_need
 from agent.services import what_if
-from agent.services.pools import messages
 from agent.storage.notice_log import decode_notice, encode_notice
 from tests.released.checkout import LATER_RELEASES, PREVIOUS_RELEASE, recorded
 from tests.released.offered import breaking_changes

@@ -9,7 +9,7 @@ import pytest
 
 from agent.config.resolve.membership import arbiter_identity
 from agent.config.schema.arbiter import KINDS
-from agent.services.health_policies import PolicySubject
+from agent.pools.health_policies import PolicySubject
 from tests.released.checkout import LATER_RELEASES, recorded
 from tests.released.plain import missing
 from tests.released.recorders.identities import identities

@@ -16,7 +16,7 @@ from uuid import UUID
 import pytest
 
 from agent.process.runner import Runner
-from agent.system import procfs
+from agent.system.processes import procfs
 from recovery_kits.linux.processes import PYTHON_FLAGS
 from recovery_kits.mirror.nbd import protocol
 from recovery_kits.mirror.nbd.protocol import NbdError

@@ -72,7 +72,7 @@ PARTS = (
         tests=_MIRROR_TESTS,
         inputs=(
             *(f"recovery_kits/{kit}/*.py" for kit in ("mirror", "nfs")),
-            "agent/cli/guided/restore/*",
+            "agent/backups/restore/*",
             *_MIRROR_TESTS,
         ),
     ),
@@ -81,7 +81,7 @@ PARTS = (
         "terraform",
         Unit.PART,
         tests=("tests/terraform/*",),
-        inputs=("terraform/*", "tests/terraform/*", "agent/cli/guided/aws/*", "!*.md"),
+        inputs=("terraform/*", "tests/terraform/*", "agent/provision/aws/*", "!*.md"),
         turn=1,
     ),
     Part(

@@ -8,10 +8,11 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from agent.cli.common.config_files import describe_unmatched
-from agent.executor import port_checks
-from agent.executor.port_checks import PortState
-from agent.runtime import readiness, readiness_schedule
+from agent.executor.checks import port_checks
+from agent.executor.checks.port_checks import PortState
+from agent.readiness import checker as readiness
+from agent.readiness import schedule as readiness_schedule
+from agent.terminal.config_files import describe_unmatched
 from recovery_kits.linux.syn_probe import PortRejectedError, RawSocketError
 from tests.runtime.test_client_paths import fast_probes_of_top_resource, until_paths  # noqa: F401
 from tests.runtime.test_health_checks import health_check, web_config

@@ -12,7 +12,7 @@ from agent.core.events import BootFinished
 from agent.process.footprint import Footprint
 from agent.runtime import boot
 from agent.runtime.footprints import Footprints
-from agent.system.command import CommandResult
+from agent.system.processes.command import CommandResult
 from tests.simulation.user_scripts import as_script
 from tests.support.messages import english
 from tests.support.virtual_cluster import cluster_toml, simulate

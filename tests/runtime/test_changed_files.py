@@ -9,13 +9,13 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from agent.core.phrases import message
-from agent.runtime.comparison.differences import DifferenceFinder, Held
-from agent.runtime.comparison.needs import OwnerNeeds
-from agent.runtime.comparison.scope import Scope
-from agent.runtime.comparison.spares import Copies
-from agent.runtime.fingerprint import HostFacts
-from agent.services.config_files.messages import Change
+from agent.api.requests.files import Change
+from agent.core.text.phrases import message
+from agent.readiness.comparison.differences import DifferenceFinder, Held
+from agent.readiness.comparison.fingerprint import HostFacts
+from agent.readiness.comparison.needs import OwnerNeeds
+from agent.readiness.comparison.scope import Scope
+from agent.readiness.comparison.spares import Copies
 from recovery_kits.contract import Finding
 from tests.support.waiting import on_loop
 

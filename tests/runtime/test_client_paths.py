@@ -10,12 +10,12 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from agent.api.analysis.health import with_health
-from agent.api.analysis.service_state import INTERRUPTED, SERVING, service_state
 from agent.api.reports.evidence import Evidence
 from agent.config.toml.host_port import HostPort
 from agent.core.messages import BringInService, TakeOutOfService
-from agent.runtime.client_paths import monitor, probes, verified
+from agent.health.health import with_health
+from agent.health.service_state import INTERRUPTED, SERVING, service_state
+from agent.moves.client_paths import monitor, probes, verified
 from recovery_kits.contract import Check, Finding, ServesClients
 from recovery_kits.generic import GenericKit
 from recovery_kits.haproxy.kit import HaproxyKit
@@ -196,7 +196,7 @@ async def test_failing_path_is_not_healthy_before_its_failure_is_confirmed(tmp_p
 @on_loop
 async def test_detected_port_is_still_probed_when_new_owner_uses_another(tmp_path, monkeypatch):
     for module in ("monitor", "targets"):
-        monkeypatch.setattr(f"agent.runtime.client_paths.{module}.{ServesClients.__name__}", GenericKit)
+        monkeypatch.setattr(f"agent.moves.client_paths.{module}.{ServesClients.__name__}", GenericKit)
     async with health_server() as first, health_server() as second, listening_at_vip(second.port):
         ports = {("web", "a"): first.port, ("web", "b"): second.port}
         monkeypatch.setattr(GenericKit, "client_ports", lambda *_: None, raising=False)

@@ -13,9 +13,9 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from agent.core.ids import NodeId
-from agent.executor import preflight
-from agent.runtime.comparison import discovery, packages, scope, upgrades
-from agent.runtime.comparison.scope import Scope
+from agent.executor.starts import preflight
+from agent.readiness.comparison import discovery, packages, scope, upgrades
+from agent.readiness.comparison.scope import Scope
 from recovery_kits.generic import GenericKit
 from recovery_kits.systemd.validation import load_findings
 from tests.support.capabilities import needs, program

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from agent.runtime.comparison import links
-from agent.runtime.comparison.links import DeployedLink, compare_links, find_deployment, find_named_paths
-from agent.runtime.comparison.scope import Scope
-from agent.system.readiness_checks import CheckId
+from agent.api.reports.readiness_checks import CheckId
+from agent.readiness.comparison import links
+from agent.readiness.comparison.links import DeployedLink, compare_links, find_deployment, find_named_paths
+from agent.readiness.comparison.scope import Scope
 
 
 @pytest.fixture

@@ -16,16 +16,16 @@ from unittest.mock import AsyncMock, Mock
 import msgspec
 import pytest
 
-from agent.runtime.comparison.discovery import read_properties
-from agent.runtime.comparison.needs import OwnerNeeds
-from agent.runtime.comparison.packages import Package
-from agent.runtime.comparison.scope import Scope
-from agent.runtime.essentials import accounts, code, credentials, owner, units
-from agent.runtime.essentials.faults import Fault, FileUse, Permissions, find_occupants
-from agent.runtime.essentials.standby import EssentialsCheck
-from agent.system import start_effects
+from agent.readiness.comparison.discovery import read_properties
+from agent.readiness.comparison.needs import OwnerNeeds
+from agent.readiness.comparison.packages import Package
+from agent.readiness.comparison.scope import Scope
+from agent.readiness.essentials import accounts, code, credentials, owner, units
+from agent.readiness.essentials.faults import Fault, FileUse, Permissions, find_occupants
+from agent.readiness.essentials.standby import EssentialsCheck
 from agent.system.blocking import DiskRunner
-from agent.system.programs import find_program
+from agent.system.processes.programs import find_program
+from agent.system.systemd import start_effects
 from recovery_kits.contract import Finding
 from tests.runtime.test_comparison import create
 from tests.support.waiting import on_loop
@@ -140,7 +140,7 @@ async def test_certificate_of_the_host_is_needed_if_a_setting_names_it(
     certificate = tmp_path / "host.pem"
     monkeypatch.setattr(credentials, "ETC", tmp_path)
     for module in ("credentials", "standby"):
-        monkeypatch.setattr(f"agent.runtime.essentials.{module}.GENERATED_CREDENTIALS", (str(certificate),))
+        monkeypatch.setattr(f"agent.readiness.essentials.{module}.GENERATED_CREDENTIALS", (str(certificate),))
     (tmp_path / "link.pem").symlink_to(certificate)
     for name, text in settings.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)

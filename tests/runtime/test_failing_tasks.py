@@ -9,7 +9,7 @@ import pytest
 
 from agent.comm.rpc import EMPTY, Method, PeerUnavailableError
 from agent.core.effects import Kind
-from agent.core.phrases import message
+from agent.core.text.phrases import message
 from agent.runtime import supervisor
 from agent.runtime.supervisor import STABLE_S, Supervisor, restartable
 from tests.support.in_process_agent import PEER, make_agent, make_backend, running, write_config
@@ -29,7 +29,7 @@ def test_task_is_failing_until_it_runs_stably_or_returns(
 ) -> None:
     conditions = make_conditions()
     virtual, watched, repaired = VirtualTime(), Supervisor(conditions), list[bool]()
-    monkeypatch.setattr("agent.system.conditions.boottime_ms", lambda: round(virtual.now_s * 1_000))
+    monkeypatch.setattr("agent.notify.conditions.boottime_ms", lambda: round(virtual.now_s * 1_000))
     monkeypatch.setattr(supervisor, "time", FakeClock(lambda: virtual.now_s))
 
     async def run() -> None:

@@ -10,9 +10,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.runtime.comparison import history
-from agent.runtime.comparison.scope import Scope
-from agent.services.config_files.messages import Change
+from agent.api.requests.files import Change
+from agent.readiness.comparison import history
+from agent.readiness.comparison.scope import Scope
 from tests.support.waiting import on_loop
 
 pytestmark = pytest.mark.slow

@@ -13,15 +13,15 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from agent.runtime.comparison import differences, file_facts, file_rules
-from agent.runtime.comparison.file_facts import Detail, FileFacts, FileKind, read_facts
-from agent.runtime.comparison.file_rules import ABSENT
-from agent.runtime.comparison.history import read_files
-from agent.runtime.comparison.needs import Fingerprint
-from agent.runtime.comparison.scope import TREE, Scope
-from agent.runtime.essentials.code import CodeDigests, CodeTree
-from agent.runtime.fingerprint import HostFacts
-from agent.services.config_files import disk, survey
+from agent.readiness.comparison import differences, file_facts, file_rules
+from agent.readiness.comparison.file_facts import Detail, FileFacts, FileKind, read_facts
+from agent.readiness.comparison.file_rules import ABSENT
+from agent.readiness.comparison.fingerprint import HostFacts
+from agent.readiness.comparison.history import read_files
+from agent.readiness.comparison.needs import Fingerprint
+from agent.readiness.comparison.scope import TREE, Scope
+from agent.readiness.essentials.code import CodeDigests, CodeTree
+from agent.readiness.files import disk, survey
 from recovery_kits.contract import Same
 from tests.support.capabilities import needs, program
 from tests.support.pem_files import IS_CA, SIGNS_CERTIFICATES, authority, issue

@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-from agent.runtime.comparison.versions import MISSING, Side, Version, advance, agree, find_change
-from agent.services.config_files.messages import Change
+from agent.api.requests.files import Change
+from agent.readiness.comparison.versions import MISSING, Side, Version, advance, agree, find_change
 
 AGREED = Version("old", is_agreed=True)
 BY_A = advance(AGREED, "new", "a", 1.0)

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from agent.api.views.cluster import _awaits_check
 from agent.core.enums import Phase, ResourceState
 from agent.core.ids import Tag
 from agent.core.state import Activity
-from agent.executor import health_checks
-from agent.runtime.agent import Agent
+from agent.daemon.agent import Agent
+from agent.executor.checks import health_checks
+from agent.server.views.cluster import _awaits_check
 from recovery_kits.generic import GenericKit
 from tests.support.health_server import HealthServer, health_server, response
 from tests.support.in_process_agent import ME, NAME, PEER, notices_of_kind, write_config
@@ -349,8 +349,8 @@ async def test_background_task_runs_while_only_health_check_fails(
 
 @on_loop
 async def test_slow_server_is_reported_once_and_not_recovered(tmp_path, monkeypatch):
-    monkeypatch.setattr("agent.executor.adaptive_timeout.LASTING_S", 0)
-    monkeypatch.setattr("agent.executor.adaptive_timeout.RECENT_S", 4)
+    monkeypatch.setattr("agent.executor.checks.adaptive_timeout.LASTING_S", 0)
+    monkeypatch.setattr("agent.executor.checks.adaptive_timeout.RECENT_S", 4)
     async with health_server() as server:
         text = web_config(tmp_path, settings=health_check(server).replace(', timeout = "30s"', ""))
         async with running_node(tmp_path / "a", ME, text) as a:

@@ -11,8 +11,8 @@ import pytest
 
 from agent.process.runner import Runner
 from agent.process.spool import FILE_BYTES
-from agent.runtime.comparison import packages
-from agent.runtime.comparison.packages import PackageDatabase
+from agent.readiness.comparison import packages
+from agent.readiness.comparison.packages import PackageDatabase
 from recovery_kits.contract import CommandFailed
 from tests.support.capabilities import needs, program
 

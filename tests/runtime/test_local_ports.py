@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from agent.runtime.client_paths import local_ports, monitor
+from agent.moves.client_paths import local_ports, monitor
 from recovery_kits.contract import Check
 from recovery_kits.linux.sockets import TcpListener
 from tests.runtime.test_client_paths import fast_probes_of_top_resource, listening_at_vip, until_paths

@@ -7,10 +7,10 @@ import json
 
 import pytest
 
-from agent.cli import exits
 from agent.core.messages import Maintain, Maintenance
-from agent.runtime.planned_moves import PlannedMoves
-from agent.runtime.stop_obstacles import Obstacle
+from agent.moves.planned_moves import PlannedMoves
+from agent.moves.stop_obstacles import Obstacle
+from agent.terminal import exits
 from recovery_kits.contract import Finding
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, resource_toml, simulate
 from tests.support.virtual_cluster.devices import VirtualKit
@@ -216,7 +216,7 @@ def test_maintenance_keeps_service_running_while_aws_throttles_target(findings, 
         await cluster.until(lambda: cluster.hosts_running("app-db") == ["b"], 25, what="the move")
         assert (await command).code == 0
 
-    monkeypatch.setattr("agent.runtime.move_targets.MoveTargets._aws_tags", lambda *_: ["app-db"])
+    monkeypatch.setattr("agent.moves.move_targets.MoveTargets._aws_tags", lambda *_: ["app-db"])
     simulate(scenario, seed=1)
 
 
@@ -238,5 +238,5 @@ def test_maintenance_command_that_times_out_while_aws_throttles_cancels_its_move
         assert (record.why, record.moves) == ("patch", False)
         assert (await cluster["b"].kage(*EVACUATE)).code == 0
 
-    monkeypatch.setattr("agent.runtime.move_targets.MoveTargets._aws_tags", lambda *_: ["app-db"])
+    monkeypatch.setattr("agent.moves.move_targets.MoveTargets._aws_tags", lambda *_: ["app-db"])
     simulate(scenario, seed=1)

@@ -10,10 +10,10 @@ from unittest.mock import Mock
 import pytest
 
 from agent.config.toml.host_port import HostPort
-from agent.core.policy import handover
-from agent.runtime.client_paths import monitor, returns
-from agent.runtime.client_paths.targets import Target
-from agent.runtime.comparison import differences, needs
+from agent.core.policy.moves import handover
+from agent.moves.client_paths import monitor, returns
+from agent.moves.client_paths.targets import Target
+from agent.readiness.comparison import differences, needs
 from recovery_kits.contract import Check
 from tests.cli.operate.test_daily_commands import succeed
 from tests.cli.operate.test_without_terminal import infrequent_polls, launch  # noqa: F401

@@ -11,22 +11,24 @@ import pytest
 
 from agent.api import client
 from agent.api.reports import DrillWanted, PlannedHierarchy, PlanReport, PlanWanted
-from agent.api.routes import cluster
-from agent.api.views.facade import Facade
-from agent.api.views.plan import with_readiness
 from agent.aws.timeouts import budget_per_call_s
 from agent.cli.common import host_checks
 from agent.cli.operate import plan
-from agent.cli.ui.plan import needs_force
 from agent.config.model import AwsSetup
 from agent.console import upstream
 from agent.core.enums import Phase
 from agent.core.ids import NodeId, Tag
 from agent.core.messages import BringInService
-from agent.executor.preflight import blocking_findings, check_timeout_s
-from agent.runtime import move_targets, readiness, readiness_schedule
-from agent.runtime.move_checks import MoveCause
-from agent.runtime.planned_moves import PlannedMove
+from agent.executor.starts.preflight import blocking_findings, check_timeout_s
+from agent.moves import move_targets
+from agent.moves.move_checks import MoveCause
+from agent.moves.planned_moves import PlannedMove
+from agent.readiness import checker as readiness
+from agent.readiness import schedule as readiness_schedule
+from agent.server.routes import cluster
+from agent.server.views.facade import Facade
+from agent.server.views.plan import with_readiness
+from agent.terminal.plan import needs_force
 from recovery_kits.contract import Finding, Permission
 from recovery_kits.generic import GenericKit
 from tests.api.verdict_cases import with_standby
@@ -273,7 +275,7 @@ async def test_stalled_move_is_rolled_back_only_once_previous_owner_has_access(
 
     monkeypatch.setattr(GenericKit, "restore", restore_without_response)
     monkeypatch.setattr(move_targets, "ASSESS_INTERVAL_S", 0.05)
-    monkeypatch.setattr("agent.core.policy.rollback.EARLY_TIMEOUT_MS", 1)
+    monkeypatch.setattr("agent.core.policy.moves.rollback.EARLY_TIMEOUT_MS", 1)
     async with running_pair(tmp_path, text) as (a, b):
         await until_b_stands_by(a)
         findings["a"] = findings["b"] = [NO_RESPONSE]

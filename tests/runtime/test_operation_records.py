@@ -10,6 +10,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
+from agent.api.guest_view import filter_report
+from agent.api.reports.operation_record import REQUESTER, OperationRecord, Reformat, move_journal_path
 from agent.core.effects import Answer
 from agent.core.enums import PeerStanding
 from agent.core.messages import (
@@ -23,11 +25,9 @@ from agent.core.messages import (
     TakeOutOfService,
     TrustReplica,
 )
-from agent.runtime.operations.gate import OperationGate
-from agent.runtime.operations.records import OperationRecords
-from agent.system.guest_view import filter_report
-from agent.system.operation_lock import Holder, hold_lock
-from agent.system.operation_record import REQUESTER, OperationRecord, Reformat, move_journal_path
+from agent.moves.operations.gate import OperationGate
+from agent.moves.operations.operation_lock import Holder, hold_lock
+from agent.moves.operations.records import OperationRecords
 from tests.support.virtual_cluster import cluster_toml, simulate
 from tests.support.waiting import on_loop, until
 
@@ -97,7 +97,7 @@ def test_owner_that_is_cut_off_from_its_targets_hands_over_despite_a_record(begi
         await cluster.start(cluster_toml())
         assert await begin(cluster["a"]) == ""
         monkeypatch.setattr(
-            "agent.core.policy.reachability.handover_target",
+            "agent.core.policy.moves.reachability.handover_target",
             lambda context, *_: "b" if context.state.me == "a" else None,
         )
         await asyncio.sleep(10)
@@ -398,7 +398,7 @@ async def test_repetition_replaces_the_record_of_its_interrupted_run(node):
 
 @on_loop
 async def test_only_ended_records_are_dropped_at_the_limit(node, monkeypatch):
-    monkeypatch.setattr("agent.runtime.operations.records.MAX_ENDED", 1)
+    monkeypatch.setattr("agent.moves.operations.records.MAX_ENDED", 1)
     ended = [replace(RECORD, hierarchy=f"old-{n}", node="b", state="done", number=n) for n in (1, 2)]
     await node.receive(WITHHOLDING, *ended)
     assert node.records.list_open() == [WITHHOLDING]
@@ -414,7 +414,7 @@ async def polling(node, monkeypatch):
         return dict.fromkeys(peers, records), {}
 
     exchanges = []
-    monkeypatch.setattr("agent.runtime.operations.records.POLL_INTERVAL_S", 0)
+    monkeypatch.setattr("agent.moves.operations.records.POLL_INTERVAL_S", 0)
     node.records._rpc.call_all = call_all
     task = asyncio.create_task(node.records.run())
     try:

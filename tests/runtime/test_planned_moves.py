@@ -13,20 +13,20 @@ from typing import NamedTuple
 
 import pytest
 
-from agent.api.views.facade import Facade
+from agent.api.reports.operation_record import OperationRecord
 from agent.aws.scheduled_events import Announcement
 from agent.config.toml.host_port import HostPort
 from agent.core.messages import BringInService, Maintain, Maintenance
-from agent.core.policy import reachability
-from agent.runtime import readiness_schedule
-from agent.runtime.client_paths import monitor
-from agent.runtime.client_paths.targets import Target
-from agent.runtime.move_targets import MoveTargets
-from agent.runtime.operations.gate import OperationGate
-from agent.runtime.stop_obstacles import StopObstacles
-from agent.services.config_files.follow.standby import SettingsFollower
-from agent.system.operation_lock import Holder, hold_lock
-from agent.system.operation_record import OperationRecord
+from agent.core.policy.moves import reachability
+from agent.moves.client_paths import monitor
+from agent.moves.client_paths.targets import Target
+from agent.moves.move_targets import MoveTargets
+from agent.moves.operations.gate import OperationGate
+from agent.moves.operations.operation_lock import Holder, hold_lock
+from agent.moves.stop_obstacles import StopObstacles
+from agent.readiness import schedule as readiness_schedule
+from agent.readiness.follow.standby import SettingsFollower
+from agent.server.views.facade import Facade
 from recovery_kits.contract import Check, Finding
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, simulate
 from tests.support.virtual_cluster.devices import VirtualKit

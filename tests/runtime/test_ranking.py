@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from agent.i18n import texts
-from agent.runtime.readiness_records import FILE_NAME
-from agent.runtime.readiness_schedule import REPAIR_INTERVAL_S
-from agent.system import free_space
+from agent.readiness.records import FILE_NAME
+from agent.readiness.schedule import REPAIR_INTERVAL_S
+from agent.system.files import free_space
 from recovery_kits.contract import Finding
 from tests.support.in_process_agent import notices_of_kind
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, simulate

@@ -19,23 +19,24 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from agent.api.views.cluster import hierarchy_view
 from agent.aws import AwsSession
 from agent.aws.errors import error_from_response
 from agent.config.schema.health_check import HealthCheckTable
-from agent.core.policy import reachability as reach_of
+from agent.core.policy.moves import reachability as reach_of
 from agent.core.resources import standby_probes
 from agent.core.state import ProbeFinding
-from agent.executor.takeover import KIT_TIMEOUT_S
+from agent.daemon.agent import Agent
+from agent.executor.starts.takeover import KIT_TIMEOUT_S
 from agent.process.runner import Runner
-from agent.runtime import readiness as module
-from agent.runtime import readiness_schedule, store_check
-from agent.runtime.agent import Agent
-from agent.runtime.comparison import needs
-from agent.runtime.comparison.file_rules import ABSENT
-from agent.runtime.fingerprint import HostFacts
-from agent.runtime.readiness import StandbyCheck
-from agent.system.free_space import Space
+from agent.readiness import checker as module
+from agent.readiness import schedule as readiness_schedule
+from agent.readiness import store_check
+from agent.readiness.checker import StandbyCheck
+from agent.readiness.comparison import needs
+from agent.readiness.comparison.file_rules import ABSENT
+from agent.readiness.comparison.fingerprint import HostFacts
+from agent.server.views.cluster import hierarchy_view
+from agent.system.files.free_space import Space
 from recovery_kits.aws.dry_run import denied_changes
 from recovery_kits.contract import Finding, Same, Tools
 from recovery_kits.filesystem import FilesystemKit
@@ -389,7 +390,7 @@ async def test_package_of_a_program_is_queried_again_only_after_an_installation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (status := tmp_path / "status").write_text("installed")
-    monkeypatch.setattr("agent.runtime.comparison.packages.DATABASES", (str(status),))
+    monkeypatch.setattr("agent.readiness.comparison.packages.DATABASES", (str(status),))
     runner, commands, program = Runner(tmp_path / "output"), [], Same("program", "/usr/bin/dpkg")
 
     async def run(*argv: str) -> str:

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from agent.runtime.comparison.needs import Fingerprint, OwnerNeeds
-from agent.runtime.readiness import _expiring_certificates
-from agent.runtime.readiness_findings import sort_findings
-from agent.runtime.readiness_records import Shortfall
-from agent.system.readiness_checks import CHECKS, Alarm, CheckId, Move, effect_of, identify
+from agent.api.reports.readiness_checks import CHECKS, Alarm, CheckId, Move, effect_of, identify
+from agent.readiness.checker import _expiring_certificates
+from agent.readiness.comparison.needs import Fingerprint, OwnerNeeds
+from agent.readiness.findings import sort_findings
+from agent.readiness.records import Shortfall
 from recovery_kits.contract import Finding
 from tests.runtime.test_readiness import certificate, only_requested_checks, pair  # noqa: F401
 from tests.support.waiting import on_loop

@@ -11,8 +11,9 @@ from agent.comm.channel import MAX_FRAME_BYTES
 from agent.comm.codec import encode_message
 from agent.comm.wire import TAG_BYTES
 from agent.core.messages import RpcRequest
-from agent.core.phrases import message
-from agent.daemon import build_reloader, build_services
+from agent.core.text.phrases import message
+from agent.daemon.composition import build_services
+from agent.daemon.main import build_reloader
 from agent.i18n import in_english
 from agent.reconfig import apply
 from agent.reconfig.participant import CONFIGURATION, ConfigRequest

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from agent.runtime.comparison import selinux_settings
-from agent.runtime.comparison.scope import Scope
-from agent.runtime.comparison.selinux import Side, describe_differences
-from agent.runtime.comparison.selinux_settings import SettingsReader, find_boot_values, parse_ports
+from agent.readiness.comparison import selinux_settings
+from agent.readiness.comparison.scope import Scope
+from agent.readiness.comparison.selinux import Side, describe_differences
+from agent.readiness.comparison.selinux_settings import SettingsReader, find_boot_values, parse_ports
 from tests.runtime.test_readiness import check_now, pair
 from tests.support.waiting import on_loop
 

@@ -11,14 +11,15 @@ from types import SimpleNamespace
 
 import pytest
 
+from agent.api.reports.service_view import ServiceView
 from agent.core.enums import ReadinessState
 from agent.core.messages import BringInService
-from agent.runtime import readiness, service_records
-from agent.runtime.client_paths import monitor
-from agent.runtime.move_targets import CHECK_START
-from agent.services import drill_cleanup
-from agent.services.drills import DrillOptions
-from agent.system.service_view import ServiceView
+from agent.moves.client_paths import monitor
+from agent.moves.move_targets import CHECK_START
+from agent.readiness import checker as readiness
+from agent.readiness import service_records
+from agent.services.drills import cleanup as drill_cleanup
+from agent.services.drills.runner import DrillOptions
 from recovery_kits.contract import Check
 from tests.runtime.test_client_paths import fast_probes_of_top_resource, until_paths  # noqa: F401
 from tests.runtime.test_health_checks import health_check, web_config

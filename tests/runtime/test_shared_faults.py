@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from agent.core.enums import Phase, ResourceState
-from agent.core.policy import failover
+from agent.core.policy.failures import failover
 from tests.runtime.test_health_checks import (
     WEB,
     calls,

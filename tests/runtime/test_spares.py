@@ -9,11 +9,11 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from agent.runtime.comparison.differences import DifferenceFinder
-from agent.runtime.comparison.needs import NeedsCollector, OwnerNeeds
-from agent.runtime.comparison.scope import Scope
-from agent.runtime.comparison.spares import find_agreed_spares, find_copies, find_spares
-from agent.runtime.fingerprint import HostFacts
+from agent.readiness.comparison.differences import DifferenceFinder
+from agent.readiness.comparison.fingerprint import HostFacts
+from agent.readiness.comparison.needs import NeedsCollector, OwnerNeeds
+from agent.readiness.comparison.scope import Scope
+from agent.readiness.comparison.spares import find_agreed_spares, find_copies, find_spares
 from tests.support.waiting import on_loop
 
 

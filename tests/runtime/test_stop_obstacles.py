@@ -10,10 +10,10 @@ import pytest
 from agent.api.reports import DrillWanted
 from agent.core.ids import NodeId
 from agent.core.messages import BringInService
+from agent.moves import move_targets, stop_obstacles
+from agent.moves.move_checks import MoveCause
+from agent.moves.planned_moves import PlannedMove, PlannedMoves
 from agent.plan.incidents import NodeLost
-from agent.runtime import move_targets, stop_obstacles
-from agent.runtime.move_checks import MoveCause
-from agent.runtime.planned_moves import PlannedMove, PlannedMoves
 from recovery_kits.generic import GenericKit
 from tests.runtime.test_move_targets import move_to_b, runs
 from tests.support.in_process_agent import ME, NAME, PEER, notices_of_kind, write_config

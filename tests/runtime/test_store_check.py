@@ -11,8 +11,8 @@ from unittest.mock import Mock
 import pytest
 
 from agent.i18n import in_english
-from agent.runtime import store_check
-from agent.runtime.store_check import StoreCheck
+from agent.readiness import store_check
+from agent.readiness.store_check import StoreCheck
 from agent.system.blocking import DiskRunner
 from tests.support.services import make_conditions
 from tests.support.virtual_cluster import cluster_toml, simulate

@@ -12,56 +12,56 @@ from typing import Any
 
 import pytest
 
-from agent import daemon
-from agent.api import server
 from agent.api.client import AgentClient
-from agent.api.incidents.reporter import IncidentReporter
-from agent.api.routes.sequences import Sequences
+from agent.backups.service import BackupSchedule
 from agent.comm.comm import Comm
 from agent.comm.rpc import PeerUnavailableError
 from agent.core.effects import Severity
 from agent.core.enums import PeerStanding
+from agent.daemon import agent as agent_module
+from agent.daemon import composition
+from agent.daemon import main as daemon
 from agent.executor.factory import KitFactory
+from agent.guided.unfinished_commands import UnfinishedCommands
+from agent.health.diagnosis.monitor import DiagnosisMonitor
+from agent.health.incidents.reporter import IncidentReporter
+from agent.health.missed_addresses import MissedAddressMonitor
+from agent.health.space.monitor import SpaceMonitor
+from agent.moves.client_paths.monitor import ClientPathMonitor
+from agent.moves.client_paths.returns import MoveReturns
+from agent.moves.move_targets import MoveTargets
+from agent.moves.operations.records import OperationRecords
+from agent.moves.planned_outages import PlannedOutages
 from agent.notify.notifier import Notifier
+from agent.pools.coordinator import Coordinator
+from agent.pools.health_policies import HierarchyHealth
+from agent.pools.override_sync import OverrideSync
+from agent.readiness.certificates import CertificateMonitor
+from agent.readiness.checker import Readiness
+from agent.readiness.comparison.history import FileHistory
+from agent.readiness.follow.standby import SettingsFollower
+from agent.readiness.known_shortfalls import KnownShortfalls
+from agent.readiness.outdated_data import OutdatedDataMonitor
+from agent.readiness.store_check import StoreCheck
 from agent.reconfig.apply import ConfigCoordinator
 from agent.reconfig.rolling_restart import RollingRestart
-from agent.runtime import agent as agent_module
 from agent.runtime import supervisor
-from agent.runtime.client_paths.monitor import ClientPathMonitor
-from agent.runtime.client_paths.returns import MoveReturns
-from agent.runtime.comparison.history import FileHistory
 from agent.runtime.external import ExternalRequests
 from agent.runtime.footprints import Footprints
-from agent.runtime.known_shortfalls import KnownShortfalls
-from agent.runtime.move_targets import MoveTargets
 from agent.runtime.notice_replication import NoticeReplicator
-from agent.runtime.operations.records import OperationRecords
 from agent.runtime.path_monitor import PathMonitor
-from agent.runtime.planned_outages import PlannedOutages
-from agent.runtime.readiness import Readiness
 from agent.runtime.self_fencing import SelfFenceTimers
-from agent.runtime.store_check import StoreCheck
 from agent.runtime.supervisor import Job, Supervisor, restartable
+from agent.server.backend.sequences import Sequences
+from agent.server.backend.topology import TopologyCollector
 from agent.services.account.monitor import AccountMonitor
+from agent.services.account.name_collision import NameCollisionDetector
+from agent.services.account.scheduled_events import ScheduledEventMonitor
 from agent.services.account.unused_routes import UnusedRoutes
-from agent.services.backups import BackupSchedule
-from agent.services.certificates import CertificateMonitor
-from agent.services.config_files.follow.standby import SettingsFollower
 from agent.services.connections.flows import ReplicatedFlows
 from agent.services.connections.tracker import ConnectionTracker
-from agent.services.diagnosis.monitor import DiagnosisMonitor
-from agent.services.drill_cleanup import DrillCleanup
+from agent.services.drills.cleanup import DrillCleanup
 from agent.services.gateways import GatewayService
-from agent.services.health_policies import HierarchyHealth
-from agent.services.missed_addresses import MissedAddressMonitor
-from agent.services.name_collision import NameCollisionDetector
-from agent.services.outdated_data import OutdatedDataMonitor
-from agent.services.pools.coordinator import Coordinator
-from agent.services.pools.override_sync import OverrideSync
-from agent.services.scheduled_events import ScheduledEventMonitor
-from agent.services.space.monitor import SpaceMonitor
-from agent.services.topology import TopologyCollector
-from agent.services.unfinished_commands import UnfinishedCommands
 from agent.storage.notice_log import NoticeLog
 from agent.storage.state import StateWriter
 from tests.api.fake_agent import wait_until_listening
@@ -101,8 +101,8 @@ RESTARTABLE: dict[str, tuple[object, str]] = {
     "reload": (daemon, "_reload_on_change"),
     "rolling restart": (RollingRestart, "run"),
     "services": (daemon, "_serve"),
-    "api": (server, "serve"),
-    "console api": (server, "serve_console"),
+    "api": (composition, "serve"),
+    "console api": (composition, "serve_console"),
     "configurations": (ConfigCoordinator, "run"),
     "announcements": (ScheduledEventMonitor, "run"),
     "cluster name check": (NameCollisionDetector, "run"),

@@ -17,19 +17,19 @@ from zipfile import ZipFile
 
 import pytest
 
-from agent.cli.guided.protect import compared
-from agent.runtime.comparison import usage
-from agent.runtime.comparison.packages import Package
-from agent.runtime.comparison.scope import Scope
-from agent.runtime.essentials import holdings, observations, used_owner, used_standby
-from agent.runtime.essentials.code import CodeTree
-from agent.runtime.essentials.faults import Permissions
-from agent.runtime.essentials.observations import Observation, load_observation
-from agent.runtime.essentials.units import UnitNeeds
-from agent.runtime.readiness_findings import sort_findings
-from agent.services.hosts.system import run_async
+from agent.guided.hosts.system import run_async
+from agent.protect.standbys import compared
+from agent.readiness.comparison import usage
+from agent.readiness.comparison.packages import Package
+from agent.readiness.comparison.scope import Scope
+from agent.readiness.essentials import holdings, observations, used_owner, used_standby
+from agent.readiness.essentials.code import CodeTree
+from agent.readiness.essentials.faults import Permissions
+from agent.readiness.essentials.observations import Observation, load_observation
+from agent.readiness.essentials.units import UnitNeeds
+from agent.readiness.findings import sort_findings
 from agent.system.blocking import DiskRunner
-from agent.system.start_effects import StartEffects
+from agent.system.systemd.start_effects import StartEffects
 from recovery_kits.contract import Finding
 from tests.support.waiting import on_loop
 

@@ -18,7 +18,7 @@ from agent.config.schema.watchdog import WatchdogSetup
 from agent.core.effects import Kind, Severity
 from agent.core.ids import FOREVER, NEVER, Instant
 from agent.core.model import Heartbeat
-from agent.core.phrases import message
+from agent.core.text.phrases import message
 from agent.fencing import watchdog
 from agent.runtime import self_fencing
 from agent.runtime.platform import Platform

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 from agent.core.ids import NodeId
 from agent.core.model import Confirmation
+from agent.runtime.approvals import Approvals
 from agent.runtime.result import Result
-from agent.services.approvals import Approvals
 from tests.core.reference import GROUPWARE, A, B, C, groupware, running
 from tests.simulated.world import World
 from tests.support.messages import fields

@@ -9,14 +9,14 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from agent.api.reports.backup_view import Backup
+from agent.backups import service as backups
+from agent.backups.service import BackupSchedule, PassReport
 from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.config.tables import BackupTable
 from agent.core.enums import Phase
-from agent.runtime.agent import Agent
-from agent.services import backups
-from agent.services.backups import BackupSchedule, PassReport
-from agent.system.backup_view import Backup
+from agent.daemon.agent import Agent
 from recovery_kits.contract import CommandFailed
 from recovery_kits.registry import kits
 from tests.cli.operate.snapshot_config import CONFIG

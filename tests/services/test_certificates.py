@@ -14,8 +14,8 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from agent.i18n import in_english
-from agent.runtime.comparison.scope import Scope
-from agent.services.certificates import CertificateMonitor
+from agent.readiness.certificates import CertificateMonitor
+from agent.readiness.comparison.scope import Scope
 from tests.support.services import make_conditions, make_config, make_context
 from tests.support.waiting import on_loop
 
@@ -70,7 +70,7 @@ async def test_certificate_of_application_degrades_health_only_if_it_is_named(tm
 
 @on_loop
 async def test_certificate_of_renewed_site_degrades_health(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("agent.services.certificates.RENEWED_LINKS", tmp_path / "live")
+    monkeypatch.setattr("agent.readiness.certificates.RENEWED_LINKS", tmp_path / "live")
     (site := tmp_path / "live/shop").mkdir(parents=True)
     (tmp_path / "cert1.pem").write_bytes(pem(90, -1))
     (site / "cert.pem").symlink_to("../../cert1.pem")

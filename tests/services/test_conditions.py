@@ -10,10 +10,10 @@ import pytest
 from agent.core.effects import Kind, Lasting
 from agent.core.events import AddressChecked
 from agent.core.ids import Tag
-from agent.core.phrases import message
+from agent.core.text.phrases import message
+from agent.health.conditions import LIST
 from agent.i18n import texts
 from agent.notify.contract import NotSentError
-from agent.services.conditions import LIST
 from agent.system.clock import boottime_ms
 from recovery_kits.contract import Check, KitError
 from tests.services.pools.test_maintenance import POOL

@@ -10,9 +10,9 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
-from agent.runtime.comparison.scope import Scope
-from agent.services.config_files import disk, service
-from agent.services.config_files.messages import MAX_FILE_BYTES, Difference, FileContent, FileRequest
+from agent.api.requests.files import MAX_FILE_BYTES, Difference, FileContent, FileRequest
+from agent.readiness.comparison.scope import Scope
+from agent.readiness.files import disk, service
 from tests.runtime.test_readiness import certificate, pair
 from tests.support.capabilities import ROOT, needs
 from tests.support.in_process_agent import ME, PEER

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.services.hosts.messages import HostError
-from agent.services.hosts.mirror_setup import describe_disk
+from agent.api.requests.hosts import HostError
+from agent.guided.hosts.mirror_setup import describe_disk
 from tests.support.capabilities import LOOP_DEVICES, installed, needs
 
 pytestmark = [pytest.mark.slow, needs(LOOP_DEVICES, installed("/usr/sbin/mkfs.ext4"))]

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from agent.comm import rpc
-from agent.services.drill_store import REPORTS, DrillStore
+from agent.services.drills.store import REPORTS, DrillStore
 from tests.support.services import Unavailable, make_context, reraise
 from tests.support.waiting import on_loop
 

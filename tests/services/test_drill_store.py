@@ -9,8 +9,8 @@ import msgspec
 import pytest
 
 from agent.comm.rpc import TEXT
-from agent.services import drill_store
-from agent.services.drill_store import DrillStore
+from agent.services.drills import store as drill_store
+from agent.services.drills.store import DrillStore
 from tests.support.in_process_pair import running_pair, text
 from tests.support.waiting import on_loop
 

@@ -13,7 +13,7 @@ import pytest
 from agent.api.reports import DrillWanted
 from agent.api.reports.plans import EventName
 from agent.comm.rpc import PeerUnavailableError
-from agent.services.drills import DRILL
+from agent.services.drills.runner import DRILL
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, simulate
 
 CONFIG = cluster_toml("abc", hierarchies={"app": "ab"}) + 'check_interval = "1s"\n'

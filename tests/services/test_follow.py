@@ -13,14 +13,14 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from agent.runtime.comparison.history import Verdict, read_files
-from agent.runtime.comparison.scope import Scope
-from agent.runtime.comparison.versions import Side, Version
-from agent.services.config_files import disk
-from agent.services.config_files.follow import coverage, plan, staging
-from agent.services.config_files.follow.coverage import Reader, Sources
-from agent.services.config_files.follow.placements import Placements
-from agent.services.config_files.messages import Change
+from agent.api.requests.files import Change
+from agent.readiness.comparison.history import Verdict, read_files
+from agent.readiness.comparison.scope import Scope
+from agent.readiness.comparison.versions import Side, Version
+from agent.readiness.files import disk
+from agent.readiness.follow import coverage, plan, staging
+from agent.readiness.follow.coverage import Reader, Sources
+from agent.readiness.follow.placements import Placements
 from tests.support.waiting import on_loop
 
 KEY = "-----BEGIN PRIVATE KEY-----\n"

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from agent.runtime.comparison.scope import Scope
-from agent.services.config_files.follow import coverage
-from agent.services.config_files.follow.coverage import Sources
-from agent.services.config_files.follow.placements import Placements
+from agent.readiness.comparison.scope import Scope
+from agent.readiness.follow import coverage
+from agent.readiness.follow.coverage import Sources
+from agent.readiness.follow.placements import Placements
 
 KEY = "-----BEGIN PRIVATE KEY-----\n"
 PACKAGED = Path("/usr/share/no-such-application/default.conf")

@@ -12,17 +12,17 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from agent.api.requests.follow import Listing, Query
 from agent.config.load import parse
 from agent.core.enums import Phase
-from agent.runtime.comparison.packages import Package
-from agent.runtime.comparison.scope import Scope
-from agent.runtime.comparison.versions import Version
+from agent.readiness.comparison.packages import Package
+from agent.readiness.comparison.scope import Scope
+from agent.readiness.comparison.versions import Version
+from agent.readiness.follow import bindings, coverage, loads, proof
+from agent.readiness.follow.methods import GET_FILE, GET_LISTING, GET_PROOF
+from agent.readiness.follow.owner import SettingsOwner
+from agent.readiness.follow.placements import Placements
 from agent.runtime.view import LocalHierarchy
-from agent.services.config_files.follow import bindings, coverage, loads, proof
-from agent.services.config_files.follow.messages import Listing, Query
-from agent.services.config_files.follow.methods import GET_FILE, GET_LISTING, GET_PROOF
-from agent.services.config_files.follow.owner import SettingsOwner
-from agent.services.config_files.follow.placements import Placements
 from recovery_kits.contract import Check, Same
 from recovery_kits.registry import kits
 from tests.support.small_cluster import cluster_tables

@@ -10,13 +10,13 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from agent.runtime.comparison.packages import Package
-from agent.runtime.comparison.scope import Scope
-from agent.services.config_files.follow import bindings, loads, proof, standby
-from agent.services.config_files.follow.coverage import Reader
-from agent.services.config_files.follow.loads import Instance, Reload
-from agent.services.config_files.follow.messages import Proof, Query
-from agent.services.config_files.messages import FileContent
+from agent.api.requests.files import FileContent
+from agent.api.requests.follow import Proof, Query
+from agent.readiness.comparison.packages import Package
+from agent.readiness.comparison.scope import Scope
+from agent.readiness.follow import bindings, loads, proof, standby
+from agent.readiness.follow.coverage import Reader
+from agent.readiness.follow.loads import Instance, Reload
 from recovery_kits.contract import Check
 from tests.support.waiting import on_loop
 

@@ -14,20 +14,20 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec import structs
 
+from agent.api.reports.readiness_checks import CheckId
+from agent.api.requests.files import Change, FileRequest
 from agent.core.effects import Kind
-from agent.core.phrases import message
-from agent.runtime import readiness_schedule
-from agent.runtime.comparison import differences, needs
-from agent.runtime.comparison.directions import describe_activation
-from agent.services.config_files.follow import bindings, loads, proof
-from agent.services.config_files.follow.coverage import Reader
-from agent.services.config_files.follow.owner import SettingsOwner
-from agent.services.config_files.follow.placements import Placements
-from agent.services.config_files.follow.staging import StagedSets
-from agent.services.config_files.follow.standby import SettingsFollower
-from agent.services.config_files.messages import Change, FileRequest
-from agent.services.config_files.service import ConfigFiles
-from agent.system.readiness_checks import CheckId
+from agent.core.text.phrases import message
+from agent.readiness import schedule as readiness_schedule
+from agent.readiness.comparison import differences, needs
+from agent.readiness.comparison.directions import describe_activation
+from agent.readiness.files.service import ConfigFiles
+from agent.readiness.follow import bindings, loads, proof
+from agent.readiness.follow.coverage import Reader
+from agent.readiness.follow.owner import SettingsOwner
+from agent.readiness.follow.placements import Placements
+from agent.readiness.follow.staging import StagedSets
+from agent.readiness.follow.standby import SettingsFollower
 from tests.runtime.test_readiness import check_now, only_requested_checks, pair  # noqa: F401 (a fixture)
 from tests.support import in_process_agent
 from tests.support.in_process_agent import ME, NAME, PEER, notices_of_kind
@@ -175,7 +175,7 @@ async def test_uncovered_change_holds_back_the_whole_set_and_is_reported(start_n
 async def test_set_with_the_owners_own_address_is_held_and_retried_rarely(start_nodes, monkeypatch):
     find_addresses = Mock(return_value=["192.0.2.1"])
     monkeypatch.setattr(bindings, "find_addresses", find_addresses)
-    monkeypatch.setattr("agent.services.config_files.follow.standby.BACK_OFF_AFTER_S", -1.0)
+    monkeypatch.setattr("agent.readiness.follow.standby.BACK_OFF_AFTER_S", -1.0)
     async with start_nodes() as nodes:
         nodes.write("a", main="listen 192.0.2.1:80")
         nodes.started_at = time.time()

@@ -12,14 +12,14 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from agent.runtime.comparison.history import Verdict
-from agent.runtime.comparison.scope import Scope
-from agent.runtime.comparison.versions import Side, Version, find_change
-from agent.services.config_files.follow import bindings, coverage, plan, settings, staging
-from agent.services.config_files.follow.coverage import Reader, Sources
-from agent.services.config_files.follow.messages import Proof
-from agent.services.config_files.follow.methods import GET_FILE, GET_LISTING
-from agent.services.config_files.messages import Change
+from agent.api.requests.files import Change
+from agent.api.requests.follow import Proof
+from agent.readiness.comparison.history import Verdict
+from agent.readiness.comparison.scope import Scope
+from agent.readiness.comparison.versions import Side, Version, find_change
+from agent.readiness.follow import bindings, coverage, plan, settings, staging
+from agent.readiness.follow.coverage import Reader, Sources
+from agent.readiness.follow.methods import GET_FILE, GET_LISTING
 from tests.services import test_follow, test_follow_owner
 from tests.services.test_follow_coverage import KEY, create
 from tests.services.test_follow_standby import NEW, OLD, node  # noqa: F401 (a fixture)

@@ -10,16 +10,16 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
+from agent.api.requests.files import Change, FileContent
+from agent.api.requests.follow import Listing, Proof
 from agent.core.enums import Phase
 from agent.i18n import in_english
-from agent.runtime.comparison.history import Verdict, read_files
-from agent.runtime.comparison.scope import Scope
-from agent.runtime.comparison.versions import Side, Version
-from agent.services.config_files import disk
-from agent.services.config_files.follow import staging, standby
-from agent.services.config_files.follow.messages import Listing, Proof
-from agent.services.config_files.follow.methods import GET_FILE, GET_LISTING, GET_PROOF
-from agent.services.config_files.messages import Change, FileContent
+from agent.readiness.comparison.history import Verdict, read_files
+from agent.readiness.comparison.scope import Scope
+from agent.readiness.comparison.versions import Side, Version
+from agent.readiness.files import disk
+from agent.readiness.follow import staging, standby
+from agent.readiness.follow.methods import GET_FILE, GET_LISTING, GET_PROOF
 from tests.support.waiting import on_loop
 
 OLD = {"main": "old", "site": "old"}

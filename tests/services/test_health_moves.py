@@ -17,10 +17,10 @@ from agent.core.messages import Command, Maintain, Maintenance
 from agent.core.model import Hierarchy
 from agent.core.policy.reconcile import restart_rejection
 from agent.i18n import in_english
-from agent.pools.health import Policy, PolicyMode, Reaction
-from agent.services import policy_sampler
-from agent.services.health_policies import HierarchyHealth
-from agent.services.policy_sampler import PolicySampler
+from agent.plan.pools.health import Policy, PolicyMode, Reaction
+from agent.pools import policy_sampler
+from agent.pools.health_policies import HierarchyHealth
+from agent.pools.policy_sampler import PolicySampler
 from recovery_kits.contract import CommandFailed
 from tests.core.reference import GROUPWARE, A, B, running
 from tests.support.services import (

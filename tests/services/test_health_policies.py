@@ -12,9 +12,9 @@ from agent.config.schema.health import HealthSetup
 from agent.config.toml.time_window import parse_hours
 from agent.core.effects import Kind, Severity
 from agent.core.ids import HierarchyId, NodeId
-from agent.core.phrases import Phrase, Text, message
+from agent.core.text.phrases import Phrase, Text, message
 from agent.i18n import texts
-from agent.pools.health import (
+from agent.plan.pools.health import (
     HealthMetrics,
     HealthRecord,
     Policy,
@@ -25,7 +25,7 @@ from agent.pools.health import (
     record_metrics,
     record_restart,
 )
-from agent.services.health_policies import HealthMonitor, PolicySubject
+from agent.pools.health_policies import HealthMonitor, PolicySubject
 from tests.support.messages import english, shows
 from tests.support.services import FakeClock, make_config, make_context
 

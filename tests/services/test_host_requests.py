@@ -12,10 +12,10 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from agent.services.hosts import actions, system
-from agent.services.hosts.messages import HostReport, Inspect, Prepare, Revert, Survey
-from agent.services.hosts.mirror_setup import stable_name
-from agent.services.hosts.service import HOST, HostService
+from agent.api.requests.hosts import HostReport, Inspect, Prepare, Revert, Survey
+from agent.guided.hosts import actions, system
+from agent.guided.hosts.mirror_setup import stable_name
+from agent.guided.hosts.service import HOST, HostService
 
 
 @pytest.fixture(autouse=True)

@@ -10,7 +10,7 @@ import pytest
 
 from agent.core.ids import Tag
 from agent.executor.activity import MAX_LINE_LENGTH, MAX_LINES, ActivityLog
-from agent.services.inspection import Activity, KitSample
+from agent.server.backend.inspection import Activity, KitSample
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, resource_toml, simulate
 from tests.support.virtual_cluster.devices import VirtualKit
 

@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from agent.services import missed_addresses
+from agent.health import missed_addresses
 from agent.system.address_coverage import Coverage, Listener, UnitSockets
 from recovery_kits.contract import Check, Kit
 from recovery_kits.registry import kits

@@ -13,8 +13,8 @@ import pytest
 
 from agent.core.enums import Phase
 from agent.i18n import in_english
-from agent.runtime.comparison import packages
-from agent.services.outdated_data import OutdatedDataMonitor
+from agent.readiness.comparison import packages
+from agent.readiness.outdated_data import OutdatedDataMonitor
 from tests.support.capabilities import needs, program
 from tests.support.services import FakeClock, make_conditions, make_config
 from tests.support.waiting import on_loop

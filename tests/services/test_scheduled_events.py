@@ -11,9 +11,9 @@ import pytest
 from agent.aws.scheduled_events import Announcement
 from agent.core.effects import Kind, Severity
 from agent.core.messages import Maintain, Maintenance
-from agent.core.policy import maintenance
-from agent.services.approvals import Approvals
-from agent.services.scheduled_events import LAST_CHANCE_S, LEAD_TIME_S, ScheduledEventMonitor
+from agent.core.policy.planned import maintenance
+from agent.runtime.approvals import Approvals
+from agent.services.account.scheduled_events import LAST_CHANCE_S, LEAD_TIME_S, ScheduledEventMonitor
 from tests.core.reference import GROUPWARE, A, B, running
 from tests.simulated.world import World
 from tests.support.messages import english, shows

@@ -8,8 +8,8 @@ import time
 
 import pytest
 
-from agent.services import sign_outs
-from agent.system import documents
+from agent.server.backend import sign_outs
+from agent.storage import documents
 from tests.support.virtual_cluster.cluster import VirtualCluster, cluster_toml, simulate
 
 

@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 
 from agent.core.effects import Kind
+from agent.daemon.agent import Agent
+from agent.health.space import gauge, monitor
+from agent.health.space.records import QUIET_ROUNDS
 from agent.notify import notifier
 from agent.process.runner import Runner
-from agent.runtime.agent import Agent
-from agent.services.space import gauge, monitor
-from agent.services.space.records import QUIET_ROUNDS
-from agent.system.free_space import measure_space, parse_stat
+from agent.system.files.free_space import measure_space, parse_stat
 from recovery_kits.contract import Storage
 from recovery_kits.filesystem.mounts import Mount
 from tests.api.incidents.test_incidents import PAGER, Pager

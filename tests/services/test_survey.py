@@ -9,14 +9,14 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec import structs
 
-from agent.cli.common.config_files import StandbyFile
-from agent.cli.guided.protect import compared
-from agent.runtime.comparison import usage
-from agent.runtime.comparison.scope import Scope
-from agent.runtime.fingerprint import is_credential
-from agent.services.config_files import images, service, survey
-from agent.services.config_files.descriptions import summarize
-from agent.services.config_files.messages import Difference, FileReport, FileRequest, FileState, Survey
+from agent.api.requests.files import Difference, FileReport, FileRequest, FileState, Survey
+from agent.protect.standbys import compared
+from agent.readiness.comparison import usage
+from agent.readiness.comparison.fingerprint import is_credential
+from agent.readiness.comparison.scope import Scope
+from agent.readiness.files import images, service, survey
+from agent.readiness.files.descriptions import summarize
+from agent.terminal.config_files import StandbyFile
 from tests.runtime.test_comparison import create
 from tests.runtime.test_readiness import pair
 from tests.support.in_process_agent import ME, PEER

@@ -10,12 +10,12 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from agent.cli.guided.protect.engines import ENGINES, Server
-from agent.cli.guided.protect.move import Move
-from agent.services.hosts.removal import move_record_path
-from agent.services.unfinished_commands import UnfinishedCommands
-from agent.system.operation_lock import Holder, hold_lock
-from agent.system.operation_record import move_journal_path
+from agent.api.reports.operation_record import move_journal_path
+from agent.guided.hosts.removal import move_record_path
+from agent.guided.unfinished_commands import UnfinishedCommands
+from agent.moves.operations.operation_lock import Holder, hold_lock
+from agent.protect.data.move import Move
+from agent.protect.inspection.engines import ENGINES, Server
 from tests.released.checkout import recorded
 from tests.support.in_process_agent import ME, NAME
 from tests.support.in_process_pair import running_node, text

@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from agent.core.authority.standing_grants import StandingGrants
-from agent.core.batching import Batcher
 from agent.core.effects import DurableState, Effect, Persist, StartAction
 from agent.core.events import Event
 from agent.core.ids import NEVER, ActionId, Instant, NodeId, PathId, Tag
+from agent.core.incremental.batching import Batcher
 from agent.core.messages import Register, Report
 from agent.core.model import Cluster
 from agent.core.node import Node

@@ -47,7 +47,7 @@ from agent.core.ids import HierarchyId, NodeId, RequestId, Tag
 from agent.core.messages import Command, Register
 from agent.core.model import Cluster
 from agent.core.node import Node
-from agent.core.policy.shutdown import unattended_registers
+from agent.core.policy.planned.shutdown import unattended_registers
 from agent.i18n import texts
 from tests.simulated.arbiter import Arbiter
 from tests.simulated.disks import Disks

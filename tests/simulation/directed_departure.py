@@ -1,4 +1,4 @@
-"""Directed scenarios for the handshake between stopping voters and the owner (`policy.departure`)."""
+"""Directed scenarios for the handshake between stopping voters and the owner (`policy.planned.departure`)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Directed scenarios for `agent.core.authority.forced_quorum` and `agent.core.policy.removal`."""
+"""Directed scenarios for `agent.core.authority.forced_quorum` and `agent.core.policy.planned.removal`."""
 
 from __future__ import annotations
 

@@ -1,11 +1,11 @@
-"""Directed scenarios for `agent.core.policy.reachability`, in which a premature handover must not happen."""
+"""Directed scenarios for `policy.moves.reachability`, in which a premature handover must not happen."""
 
 from __future__ import annotations
 
 from agent.core.events import ReachFound
 from agent.core.ids import NodeId
 from agent.core.messages import ReachabilityReport
-from agent.core.policy.reachability import STABLE_LEAD_MS
+from agent.core.policy.moves.reachability import STABLE_LEAD_MS
 from tests.simulation import options as options_of
 from tests.simulation.directed import CANDIDATE, GRANT_MS, INTERVAL_MS, OWNER, SERVICE, Scenario, Schedule
 from tests.simulation.reach_faults import TARGETS, ReachabilityChecker

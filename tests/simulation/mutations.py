@@ -24,10 +24,10 @@ from agent.core.events import HeartbeatHeard
 from agent.core.ids import FOREVER, NEVER, HierarchyId, Instant, NodeId, later
 from agent.core.messages import ArbiterRecord, Register, VoteRecord, VoteReply
 from agent.core.model import Cluster
-from agent.core.phrases import Phrase
-from agent.core.policy import eligibility, placement, takeover
+from agent.core.policy.ownership import eligibility, placement, takeover
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import NodeState
+from agent.core.text.phrases import Phrase
 from tests.simulated.arbiter import Arbiter
 from tests.simulated.self_fencing import SelfFenceTimers
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from agent.core.authority.quorum import QuorumBased
-from agent.core.policy import definitions
+from agent.core.policy.ownership import definitions
 from tests.simulation.mutations import Patch, mutant
 
 

@@ -9,7 +9,7 @@ from agent.core.context import NodeContext
 from agent.core.events import ReachFound
 from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.messages import ReachabilityReport
-from agent.core.policy import reachability
+from agent.core.policy.moves import reachability
 from tests.simulation.mutations import Patch, mutant
 
 

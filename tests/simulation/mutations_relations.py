@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from agent.core.policy import avoidance, ordering
+from agent.core.policy import ordering
+from agent.core.policy.ownership import avoidance
 from agent.core.state import Goal
 from tests.simulation.mutations import Patch, mutant
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from agent.core.ids import NEVER
-from agent.core.policy import resumption
+from agent.core.policy.ownership import resumption
 from tests.simulation.mutations import Patch, mutant
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from agent.core.context import NodeContext
-from agent.core.policy import shutdown
+from agent.core.policy.planned import shutdown
 from agent.core.resources.machine import HierarchyMachine
 from tests.simulation.mutations import Patch, mutant
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agent.core.policy import failover, shared_faults
+from agent.core.policy.failures import failover, shared_faults
 from agent.core.resources.machine import HierarchyMachine
 from tests.simulation.mutations import Patch, mutant
 

@@ -11,7 +11,7 @@ from agent.core.authority.election import Election
 from agent.core.ids import Instant
 from agent.core.messages import Register
 from agent.core.model import Cluster
-from agent.core.policy import removal
+from agent.core.policy.planned import removal
 from tests.simulation.mutations import Patch, mutant
 
 

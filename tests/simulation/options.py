@@ -12,7 +12,10 @@ from agent.core.authority import arbiter_vote, persistence
 from agent.core.enums import Fencing, OnAuthorityLost, Quorum, Switchback
 from agent.core.ids import HierarchyId, NodeId, PathId, Tag
 from agent.core.model import Cluster, CommPath, Confirmation, Heartbeat, Hierarchy, Limits, Resource
-from agent.core.policy import failover, preconditions, reachability, shared_faults, shutdown, stop_failure
+from agent.core.policy.failures import failover, shared_faults, stop_failure
+from agent.core.policy.moves import reachability
+from agent.core.policy.ownership import preconditions
+from agent.core.policy.planned import shutdown
 from agent.core.protocol_version import CURRENT_VERSION, OLDEST_SUPPORTED_VERSION
 from agent.core.resources import action_results
 from tests.simulated.setting import Setting

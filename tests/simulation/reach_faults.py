@@ -20,7 +20,7 @@ from agent.core.effects import Effect, Kind, Notify
 from agent.core.events import Event, ReachFound
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import ReachabilityReport
-from agent.core.policy import reachability
+from agent.core.policy.moves import reachability
 from tests.simulated.machine import Agent, Machine
 from tests.simulated.order import OrderChecker
 from tests.simulated.ownership import OwnershipChecker

@@ -17,8 +17,8 @@ from agent.core.effects import Kind
 from agent.core.enums import Fencing, ReadinessState, Switchback
 from agent.core.events import ReadinessChecked
 from agent.core.ids import NodeId
-from agent.core.policy import readiness
-from agent.core.policy.move_rules import Cause
+from agent.core.policy.moves.move_rules import Cause
+from agent.core.policy.ownership import readiness
 from tests.simulated.violation import ViolationError
 from tests.simulated.world import World
 from tests.simulation import faults, options, run

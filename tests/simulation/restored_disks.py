@@ -14,7 +14,7 @@ from agent.core.enums import Holds
 from agent.core.events import CopyFound, GenerationWritten
 from agent.core.ids import NodeId
 from agent.core.messages import Generation, ReplicaReport
-from agent.core.policy import generations
+from agent.core.policy.replicas import generations
 from agent.core.protocol_version import CURRENT_VERSION
 from tests.simulated.machine import Agent, Machine
 from tests.simulated.mirror import Mirror

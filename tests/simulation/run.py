@@ -19,7 +19,7 @@ from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Maintain, Maintenance, Recover, VoteRecord
 from agent.core.model import Hierarchy
 from agent.core.node import Node
-from agent.core.policy.maintenance_renewal import is_overdue
+from agent.core.policy.planned.maintenance_renewal import is_overdue
 from tests.simulated.order import OrderChecker
 from tests.simulated.ownership import OwnershipChecker
 from tests.simulated.rule import Checker

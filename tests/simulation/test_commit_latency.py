@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.core.policy import in_sync_set
+from agent.core.policy.replicas import in_sync_set
 from tests.simulation.healthy import healthy_world
 
 

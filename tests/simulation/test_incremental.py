@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.core.deadlines import Deadlines
+from agent.core.incremental.deadlines import Deadlines
 from tests.simulated import final_checks
 from tests.simulated.violation import ViolationError
 from tests.simulation import incremental

@@ -13,7 +13,7 @@ from agent.core.authority.state import Stage
 from agent.core.enums import Action, Fault, Fencing, OnAuthorityLost, Outcome
 from agent.core.ids import FOREVER, HierarchyId
 from agent.core.messages import BringInService, Maintain, Maintenance, TakeOutOfService
-from agent.core.policy import shutdown
+from agent.core.policy.planned import shutdown
 from tests.simulated.script import ScriptedResult
 from tests.simulation.directed import (
     CANDIDATE,

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.system import documents
+from agent.storage import documents
 
 
 class Disk:

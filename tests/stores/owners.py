@@ -11,37 +11,37 @@ from unittest.mock import Mock, patch
 
 import msgspec
 
-from agent.api.incidents.reporter import IncidentReporter
-from agent.cli.guided.protect import migration, move
-from agent.cli.guided.restore import exchange
-from agent.cli.guided.restore.staging import StagedCopy, Tree
-from agent.cli.guided.unprotect.records import load_handover
+from agent.backups.restore import exchange
+from agent.backups.restore.staging import StagedCopy, Tree
 from agent.cli.lab.undo_log import UndoLog
 from agent.executor import standby_records
+from agent.guided.hosts import guided_runs
+from agent.guided.hosts import record as host_record
+from agent.guided.hosts.run_records import load_record
+from agent.guided.pinned_plan import load_plan
+from agent.health.incidents.reporter import IncidentReporter
+from agent.health.space.monitor import SpaceMonitor
+from agent.moves.client_paths.verified import VerifiedPaths
+from agent.moves.operations.records import OperationRecords
+from agent.pools import hooks
+from agent.pools.replication import StateReplicator
+from agent.protect.data import migration, move
+from agent.protect.unprotect.records import load_handover
+from agent.readiness.comparison import history
+from agent.readiness.essentials.observations import load_observation
+from agent.readiness.follow import staging
+from agent.readiness.records import ReadinessRecords
+from agent.readiness.service_records import ServiceRecords
 from agent.reconfig.active import read_saved_config, save_config
 from agent.reconfig.history import Versions, read_pending_restart
-from agent.runtime.client_paths.verified import VerifiedPaths
-from agent.runtime.comparison import history
-from agent.runtime.essentials.observations import load_observation
 from agent.runtime.footprints import Footprints
-from agent.runtime.operations.records import OperationRecords
-from agent.runtime.readiness_records import ReadinessRecords
 from agent.runtime.self_fencing import LeftRunningFile
-from agent.runtime.service_records import ServiceRecords
+from agent.server.backend.sign_outs import SignOuts
+from agent.services.account.scheduled_events import ScheduledEventMonitor
 from agent.services.account.unused_routes import UnusedRoutes
-from agent.services.config_files.follow import staging
-from agent.services.drill_cleanup import DrillCleanup
-from agent.services.drill_store import DrillStore
-from agent.services.hosts import guided_runs
-from agent.services.hosts import record as host_record
-from agent.services.hosts.run_records import load_record
-from agent.services.pools import hooks
-from agent.services.pools.replication import StateReplicator
-from agent.services.scheduled_events import ScheduledEventMonitor
-from agent.services.sign_outs import SignOuts
-from agent.services.space.monitor import SpaceMonitor
-from agent.system.pinned_plan import load_plan
-from agent.system.stores import StoreKind
+from agent.services.drills.cleanup import DrillCleanup
+from agent.services.drills.store import DrillStore
+from agent.storage.stores import StoreKind
 from recovery_kits.haproxy import discovery
 from recovery_kits.haproxy.forwarding import forwarder
 from recovery_kits.haproxy.overrides import Override, OverrideStore

@@ -5,7 +5,7 @@ from __future__ import annotations
 from concurrent.futures import Future
 from functools import partial
 
-from agent.system.documents import read_document
+from agent.storage.documents import read_document
 from tests.support.virtual_cluster.kernel import Loop, current_process
 
 

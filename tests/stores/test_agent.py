@@ -9,11 +9,11 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from agent.api.reports.operation_record import OperationRecord
 from agent.core.messages import AskKit, TakeOutOfService
 from agent.decoding import decode_json
-from agent.runtime.operations.records import StoredRecords
-from agent.system.operation_record import OperationRecord
-from agent.system.stores import Place, Rule, StoreKind
+from agent.moves.operations.records import StoredRecords
+from agent.storage.stores import Place, Rule, StoreKind
 from tests.stores.owners import OWNERS, locate
 from tests.stores.slow_reads import SlowReads
 from tests.support.virtual_cluster import cluster_toml, simulate

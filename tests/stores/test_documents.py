@@ -14,21 +14,21 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from agent.core.phrases import message
+from agent.core.text.phrases import message
 from agent.decoding import decode_json, decode_msgpack
+from agent.guided.unfinished_commands import _read_journals
+from agent.readiness.service_records import ServiceRecord
 from agent.runtime.record_file import RecordFile
-from agent.runtime.service_records import ServiceRecord
-from agent.services.drill_cleanup import Undo
-from agent.services.unfinished_commands import _read_journals
-from agent.system.document_file import DocumentFile
-from agent.system.documents import (
+from agent.services.drills.cleanup import Undo
+from agent.storage.document_file import DocumentFile
+from agent.storage.documents import (
     MAX_SET_ASIDE,
     READ_ATTEMPTS,
     DocumentState,
     inspect_document,
     read_document,
 )
-from agent.system.stores import StoreKind
+from agent.storage.stores import StoreKind
 from tests.stores.owners import NAME, OWNERS, locate
 from tests.stores.test_every_store import create_owner
 from tests.support.waiting import on_loop

@@ -11,15 +11,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from agent.cli.guided.steps import StepError
+from agent.api.requests.hosts import HostError
 from agent.cli.lab.errors import LabError
 from agent.core.effects import Kind
+from agent.guided.steps import StepError
 from agent.i18n import in_english
 from agent.runtime.record_file import RecordFile
-from agent.services.hosts.messages import HostError
+from agent.storage.documents import DamagedDocumentError
+from agent.storage.stores import Rule, StoreKind
 from agent.system.clock import Clock
-from agent.system.documents import DamagedDocumentError
-from agent.system.stores import Rule, StoreKind
 from tests.docs import stores_table
 from tests.stores.owners import OWNERS, READERS, locate
 from tests.support.waiting import on_loop
@@ -35,9 +35,9 @@ OTHER_READERS = {
     "agent/aws/partitions.py",  # This and the next two read files of the installation.
     "agent/i18n/__init__.py",
     "agent/i18n/field_help.py",
-    "agent/cli/guided/inviter.py",  # This and the next read a file only while it is locked.
-    "agent/system/operation_lock.py",
-    "agent/cli/operate/snapshot_manifest.py",  # The manifest is in a backup, which must not be modified.
+    "agent/provision/inviter.py",  # This and the next read a file only while it is locked.
+    "agent/moves/operations/operation_lock.py",
+    "agent/backups/manifest.py",  # The manifest is in a backup, which must not be modified.
     "recovery_kits/container/kit.py",  # The record is written and read by `RuntimeRecord`.
     "recovery_kits/mariadb/installation.py",  # The file belongs to the database.
 }
@@ -82,7 +82,11 @@ def test_every_stored_document_has_a_row():
         (name, row)
         for name, source in sources.items()
         if name
-        not in {"agent/system/documents.py", "agent/system/document_file.py", "agent/runtime/record_file.py"}
+        not in {
+            "agent/storage/documents.py",
+            "agent/storage/document_file.py",
+            "agent/runtime/record_file.py",
+        }
         for match in opening.finditer(source)
         for row in re.findall(r"StoreKind\.(\w+)", source[match.end() : match.end() + 200])[:1] or [""]
     ]

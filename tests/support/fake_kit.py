@@ -12,7 +12,7 @@ from agent.core.effects import StartAction
 from agent.core.enums import Action, Outcome
 from agent.core.events import ActionFinished
 from agent.core.ids import ActionId, HierarchyId, Instant, Tag
-from agent.core.output import join_output
+from agent.core.text.output import join_output
 from agent.executor.actions import ActionRunner
 from recovery_kits.contract import Check, Kit, Tools
 

@@ -1,4 +1,4 @@
-"""Content for the files of a fake /proc, which `agent.system.procfs.ROOT` can point to."""
+"""Content for the files of a fake /proc, which `agent.system.processes.procfs.ROOT` can point to."""
 
 from __future__ import annotations
 

@@ -32,8 +32,13 @@ ROOT = Path(__file__).resolve().parents[2]
 TIMEOUT_S = 300.0  # Long, because the first start waits for the imports, possibly on a busy host.
 MAX_REQUEST_BYTES = 1 << 17
 PRELOADED_MODULES = (  # Preloaded modules. An agent imports any other module itself.
-    *("agent.cli.main", "agent.cli.tools.offline", "agent.daemon", "agent.reconfig.file_watcher"),
-    *("agent.api.views.facade", "agent.api.server", "uvicorn.protocols.http.h11_impl", "agent.aws.client"),
+    *("agent.cli.main", "agent.cli.tools.offline", "agent.daemon.main", "agent.reconfig.file_watcher"),
+    *(
+        "agent.server.views.facade",
+        "agent.server.main",
+        "uvicorn.protocols.http.h11_impl",
+        "agent.aws.client",
+    ),
     *("agent.services.account.monitor", "agent.services.account.unused_routes"),
     *(f"recovery_kits.{kit}" for kit in ("filesystem", "generic", "ip", "route")),
 )

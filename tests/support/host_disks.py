@@ -6,7 +6,7 @@ import os
 import tempfile
 from functools import cache
 
-from agent.services.space.gauge import BORROWED_DEVICES
+from agent.health.space.gauge import BORROWED_DEVICES
 from recovery_kits.filesystem.mounts import read_mounts
 
 

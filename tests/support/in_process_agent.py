@@ -7,14 +7,15 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from agent.api.routes.backend import Backend
 from agent.comm.keys import KEY_BYTES, Keyring
 from agent.config.load import load
 from agent.config.model import Config
 from agent.core.ids import HierarchyId, NodeId
-from agent.daemon import build_backend, build_reloader, build_services
-from agent.runtime.agent import Agent
+from agent.daemon.agent import Agent
+from agent.daemon.composition import build_backend, build_services
+from agent.daemon.main import build_reloader
 from agent.runtime.platform import REAL_PLATFORM, Platform
+from agent.server.backend.backend import Backend
 from agent.storage.notice_log import LoggedNotice
 from recovery_kits.registry import kits
 from tests.support import reset_guard

@@ -10,14 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from agent.api.views.services import Services
 from agent.core.context import NodeContext
 from agent.core.enums import Phase
 from agent.core.ids import NodeId
-from agent.daemon import build_reloader, build_services
+from agent.daemon.agent import Agent
+from agent.daemon.composition import build_services
+from agent.daemon.main import build_reloader
 from agent.reconfig.apply import ConfigCoordinator
 from agent.reconfig.reload import Reloader
-from agent.runtime.agent import Agent
+from agent.server.views.services import Services
 from tests.support.in_process_agent import (
     ME,
     NAME,

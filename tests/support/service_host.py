@@ -10,7 +10,7 @@ from agent.config.model import AwsSetup
 from agent.core.effects import Answer, Kind, Severity
 from agent.core.ids import NodeId
 from agent.core.messages import Command
-from agent.core.phrases import Text
+from agent.core.text.phrases import Text
 from agent.i18n import in_english
 from tests.simulated.world import World
 from tests.support.services import SimulatedView, Unavailable, make_config, make_context, make_moves, reraise

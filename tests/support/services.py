@@ -13,12 +13,12 @@ from agent.core.context import NodeContext
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag
 from agent.core.model import Cluster, Hierarchy
 from agent.executor.kit_conditions import ResourceConditions
-from agent.executor.usage import UsageMeter
+from agent.executor.processes.usage import UsageMeter
+from agent.moves.planned_moves import CheckTarget, PlannedMoves
+from agent.notify.conditions import Conditions
 from agent.runtime.context import Emit, ServiceContext
-from agent.runtime.planned_moves import CheckTarget, PlannedMoves
 from agent.runtime.view import ClusterView
 from agent.system.clock import Clock
-from agent.system.conditions import Conditions
 from recovery_kits.haproxy.kit import HaproxyKit
 from tests.simulated.world import World
 

@@ -26,15 +26,15 @@ from agent.core.enums import PeerStanding, Phase
 from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.messages import BringInService, Command
 from agent.core.model import Cluster, Heartbeat, Hierarchy
-from agent.core.phrases import Phrase
+from agent.core.text.phrases import Phrase
 from agent.i18n import texts
-from agent.pools.model import Mode, PoolSpec
+from agent.plan.pools.model import Mode, PoolSpec
+from agent.pools.coordinator import Coordinator
+from agent.pools.worker import PoolWorker
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Result
 from agent.runtime.view import ClusterView, LocalHierarchy
-from agent.services.pools.coordinator import Coordinator
-from agent.services.pools.worker import PoolWorker
-from agent.system import document_file
+from agent.storage import document_file
 from tests.support.messages import shows
 from tests.support.services import FakeClock, NoConsumption, Unavailable, make_config, make_context, reraise
 from tests.support.virtual_time import VirtualTime

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from agent.api.errors import ApiError
-from agent.pools.reports import PoolShown
+from agent.api.reports.pools import PoolShown
 from tests.support.loopback import AgentProcess, Loopback
 from tests.support.waiting import wait_until
 

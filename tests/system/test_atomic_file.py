@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.system.atomic_file import create_file, replace_file
+from agent.system.files.atomic_file import create_file, replace_file
 
 
 def test_replace_sets_mode_and_preserves_symlink(tmp_path: Path) -> None:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from agent.api.reports.condition_view import ConditionView
 from agent.core.effects import Kind, Notice, Severity
-from agent.core.phrases import message
-from agent.system import conditions
-from agent.system.condition_view import ConditionView
-from agent.system.conditions import DAY_MS, MAX_SHARED_BYTES, Conditions, condition_view, limit_for_peers
+from agent.core.text.phrases import message
+from agent.notify import conditions
+from agent.notify.conditions import DAY_MS, MAX_SHARED_BYTES, Conditions, condition_view, limit_for_peers
 
 
 def test_only_transitions_emit_events_and_the_text_stays_current() -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from agent.cli import main as entry_point
-from agent.system.environment_file import PATH_VARIABLE, read_variables
+from agent.system.systemd.environment_file import PATH_VARIABLE, read_variables
 
 PROXY = {"https_proxy": "http://squid:3128"}
 KEYS = {"AWS_ACCESS_KEY_ID": "AKIA", "AWS_SESSION_TOKEN": "token"}

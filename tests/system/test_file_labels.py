@@ -16,19 +16,20 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.cli.guided.protect import context_mount, database
-from agent.cli.guided.protect.tree_copy import TreeCopy, differs
-from agent.cli.guided.restore.copies import below
-from agent.cli.guided.restore.exchange import Exchange, Journal, Phase
-from agent.cli.guided.restore.inspection import Additions
-from agent.cli.guided.restore.layout import Layout
-from agent.executor.confinement import describe_unconfined
-from agent.executor.restore_gate import WORK_DIRECTORY
-from agent.services.config_files import disk
-from agent.services.config_files.messages import FileState
-from agent.services.hosts import directories
-from agent.system import file_labels, leftovers, procfs, selinux_policy
-from agent.system.atomic_file import replace_file
+from agent.api.requests.files import FileState
+from agent.backups.restore.copies import below
+from agent.backups.restore.exchange import Exchange, Journal, Phase
+from agent.backups.restore.inspection import Additions
+from agent.backups.restore.layout import Layout
+from agent.executor.starts.confinement import describe_unconfined
+from agent.executor.starts.restore_gate import WORK_DIRECTORY
+from agent.guided.hosts import directories
+from agent.guided.hosts.tree_copy import TreeCopy, differs
+from agent.protect.data import context_mount, database
+from agent.readiness.files import disk
+from agent.system.files import file_labels, leftovers, selinux_policy
+from agent.system.files.atomic_file import replace_file
+from agent.system.processes import procfs
 from recovery_kits.databases.server import make_directory
 from recovery_kits.linux import selinux
 from recovery_kits.registry import kits

@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from agent.system.free_space import GIB, STAT_FORMAT, Space, measure_space, parse_stat
+from agent.system.files.free_space import GIB, STAT_FORMAT, Space, measure_space, parse_stat
 
 
 def disk(size_gib: float, free_gib: float, reserved_gib: float = 0) -> Space:

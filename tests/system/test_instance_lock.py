@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from agent.system.instance_lock import DirectoryInUseError, lock_directories
+from agent.system.files.instance_lock import DirectoryInUseError, lock_directories
 
 HOLD = """
 import sys, time
 from pathlib import Path
-from agent.system.instance_lock import lock_directories
+from agent.system.files.instance_lock import lock_directories
 with lock_directories([Path(sys.argv[1])]):
     print("held", flush=True)
     time.sleep(600)

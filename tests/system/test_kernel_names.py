@@ -13,12 +13,13 @@ from unittest.mock import MagicMock
 import msgspec
 import pytest
 
-from agent.cli.guided.protect import writers
-from agent.cli.guided.steps import StepError
+from agent.guided.hosts import writers
+from agent.guided.steps import StepError
 from agent.process import app_cgroup, resource_cgroup
-from agent.runtime.comparison.usage import paths_in_use
-from agent.services.config_files.follow.loads import executable_of
-from agent.system import addresses, procfs
+from agent.readiness.comparison.usage import paths_in_use
+from agent.readiness.follow.loads import executable_of
+from agent.system import addresses
+from agent.system.processes import procfs
 from recovery_kits.databases.listeners import unix_listeners
 from recovery_kits.filesystem import holders, obstacles
 from recovery_kits.filesystem.mounts import Mount

@@ -8,7 +8,7 @@ import subprocess
 import sys
 
 FREE_LARGE_BLOCKS_PROGRAM = """
-from agent.system.memory import tune_malloc
+from agent.system.processes.memory import tune_malloc
 
 def resident_mb():
     with open("/proc/self/statm") as told:
@@ -37,7 +37,7 @@ def test_freed_large_blocks_are_returned_to_operating_system() -> None:
 
 SOCKET_READS_PROGRAM = """
 import asyncio, resource, socket
-from agent.system.memory import tune_malloc
+from agent.system.processes.memory import tune_malloc
 
 async def faults():
     ours, theirs = socket.socketpair()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import subprocess
 
-from agent.runtime.fingerprint import read_certificates
+from agent.readiness.comparison.fingerprint import read_certificates
 from tests.support.capabilities import needs, program
 
 

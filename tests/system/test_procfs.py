@@ -16,8 +16,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from agent.system import procfs
-from agent.system.procfs import File, IncompleteError
+from agent.system.processes import procfs
+from agent.system.processes.procfs import File, IncompleteError
 from tests.support.fake_proc import format_stat
 from tests.support.named_process import FILE_NAMES, NAMES, mapping_process, named_process
 

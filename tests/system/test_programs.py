@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from agent.system.programs import KAGE_COMMAND, kage_command
+from agent.system.processes.programs import KAGE_COMMAND, kage_command
 
 
 def test_kage_command_is_the_target_of_a_relative_link(tmp_path, monkeypatch):

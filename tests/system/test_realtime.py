@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 
 ENABLE_REALTIME_PROGRAM = """
 import os, subprocess
-from agent.system.realtime import enable_realtime
+from agent.system.processes.realtime import enable_realtime
 refused = enable_realtime()
 locked = next(line for line in open("/proc/self/status") if line.startswith("VmLck")).split()[1]
 child = subprocess.run(["chrt", "-p", "0"], capture_output=True, text=True).stdout
@@ -41,7 +41,7 @@ def test_realtime_settings_are_applied_or_reported_and_not_inherited() -> None:
 
 THREAD_PRIORITY_PROGRAM = """
 import os, subprocess, threading
-from agent.system.realtime import enable_realtime, raise_thread_priority
+from agent.system.processes.realtime import enable_realtime, raise_thread_priority
 
 def policy():
     return os.sched_getscheduler(0) & ~os.SCHED_RESET_ON_FORK
@@ -91,7 +91,7 @@ AGENT_THREADS_PROGRAM = """
 import asyncio, os
 from agent.fencing.watchdog import Watchdog
 from agent.system import command
-from agent.system.realtime import enable_realtime
+from agent.system.processes.realtime import enable_realtime
 from agent.system.threads import STARTER, start_thread
 
 enable_realtime()
@@ -106,7 +106,7 @@ with STARTER.running():
 NICENESS_PROGRAM = """
 import asyncio, os, subprocess
 from agent.system import command
-from agent.system.realtime import enable_realtime
+from agent.system.processes.realtime import enable_realtime
 from agent.system.threads import STARTER, start_thread
 
 normal = max(0, os.nice(0))

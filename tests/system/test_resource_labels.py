@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.system.resource_labels import label_resource
+from agent.server.views.resource_labels import label_resource
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.system import sd_notify
+from agent.system.systemd import sd_notify
 from tests.support.waiting import on_loop, until
 
 

@@ -8,8 +8,8 @@ import psutil
 import pytest
 
 from agent.process.app_cgroup import AppCgroupMover
-from agent.system import active_spawns
-from agent.system.posix_spawn import posix_spawn
+from agent.system.processes import active_spawns
+from agent.system.processes.posix_spawn import posix_spawn
 from recovery_kits.mirror.md.raw_disk import open_disk
 from tests.support.stalled_program import StalledProgram
 from tests.support.waiting import wait_until

@@ -14,10 +14,10 @@ from agent.core.enums import Action, Outcome
 from agent.fencing.self_fence import fence_self
 from agent.process import launcher
 from agent.process.runner import Runner
-from agent.system import command, spawner
-from agent.system.child import Child
-from agent.system.posix_spawn import make_popen_release_gil, posix_spawn
-from agent.system.spawner import Lane, spawn
+from agent.system.processes import command, spawner
+from agent.system.processes.child import Child
+from agent.system.processes.posix_spawn import make_popen_release_gil, posix_spawn
+from agent.system.processes.spawner import Lane, spawn
 from tests.support.fake_kit import action_harness, returning
 from tests.support.stalled_program import StalledProgram
 from tests.support.waiting import on_loop, until, wait_until

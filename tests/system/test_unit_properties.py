@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from agent.system.unit_properties import (
+from agent.system.systemd.unit_properties import (
     Command,
     parse_commands,
     parse_environment_files,

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.system import user_paths
+from agent.system.files import user_paths
 from tests.support.capabilities import ROOT, needs
 from tests.support.unprivileged import SECRET, USER, Scene, give, plant_link, scene
 

@@ -16,9 +16,10 @@ from typing import Any
 from unittest.mock import patch
 
 from agent.api.client import AgentClient
-from agent.cli.guided.protect import cluster, storage, tables
-from agent.cli.guided.protect.cluster import RejectedError
 from agent.cli.main import main
+from agent.protect import cluster, tables
+from agent.protect.cluster import RejectedError
+from agent.protect.data import storage
 
 
 def render(self: storage.Storage) -> str:
@@ -82,9 +83,10 @@ if __name__ == "__main__":
     patch.object(base, "add", with_fault(base.add, RejectedError, fault)).start()
     patch.object(base, "change", with_fault(base.change, RejectedError, fault)).start()
     if hasattr(base, "change_host"):  # The driver also runs the code of 0.3.0.
-        from agent.cli.guided.unprotect.inventory import Inventory
-        from agent.services.hosts import messages, system
-        from agent.system import programs
+        from agent.api.requests import hosts as messages
+        from agent.guided.hosts import system
+        from agent.protect.unprotect.inventory import Inventory
+        from agent.system.processes import programs
 
         patch.object(
             Inventory, "_is_on_mirror", lambda _, tag: tag.endswith(("-mirror", "-filesystem"))

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from agent.config.tables import ResourceTable
 from agent.core.model import Limits
-from agent.executor import adaptive_timeout
+from agent.executor.checks import adaptive_timeout
 
 TIMEOUT_S = 20  # This replaces the default timeouts of a start, a recovery and a stop.
 WORK_S = 30  # A slow application needs at least this long.

@@ -19,9 +19,9 @@ from agent.core.enums import Action
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import HierarchyState, PendingRelease, ResourceRecord
 from agent.executor.actions import ActionRunner
-from agent.executor.health_checks import HealthMonitor
+from agent.executor.checks.health_checks import HealthMonitor
+from agent.executor.checks.probe import build_probes
 from agent.executor.overtime import Overtime
-from agent.executor.probe import build_probes
 from agent.process.runner import Runner
 from agent.system.clock import boottime_ms
 from recovery_kits import registry

@@ -25,7 +25,7 @@ PrivateDevices=no
 """
 AGENT = """
 import asyncio, pathlib
-from agent.api.server import serve_console
+from agent.server.main import serve_console
 from tests.api.example_reports import hierarchy, resources, status
 from tests.api.fake_agent import FakeAgent
 moved = status(hierarchy("db-02", ("stopped", "running"), tree=resources("OSU", "ISP")))

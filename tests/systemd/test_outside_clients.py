@@ -15,7 +15,7 @@ from typing import Any
 import boto3
 import pytest
 
-from agent.cli.guided.conventions import NewCluster, render_config
+from agent.guided.conventions import NewCluster, render_config
 from tests.aws_server import REGION, Rule
 from tests.aws_server.entry_points import PORT, EntryPoints
 from tests.aws_server.world import WorldNode

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.system.leftovers import MAIN_DIRECTORY
+from agent.system.files.leftovers import MAIN_DIRECTORY
 from tests.lab.page import steps
 from tests.machines.machine import PROJECT, wait_until
 from tests.support.capabilities import SYSTEMD, program, require

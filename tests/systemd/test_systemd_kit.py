@@ -14,8 +14,13 @@ import pytest
 
 from agent.core.enums import Health
 from agent.process.runner import Runner
-from agent.system.programs import find_program
-from agent.system.unit_properties import parse_commands, parse_environment_files, parse_units, show_arguments
+from agent.system.processes.programs import find_program
+from agent.system.systemd.unit_properties import (
+    parse_commands,
+    parse_environment_files,
+    parse_units,
+    show_arguments,
+)
 from recovery_kits.contract import Check, KitError, Site, WorksInPart
 from recovery_kits.systemd import SystemdKit
 from recovery_kits.systemd.guard import SHUTDOWN_UNIT
@@ -220,7 +225,7 @@ def test_stop_that_systemd_escalates_is_reported(host: Host, unit: str) -> None:
 
 def test_stop_by_guided_command_returns_only_units_that_it_has_killed(host: Host) -> None:
     units = ["setup.service", "stubborn.service"]
-    script = f"from agent.services.hosts.system import stop_units; print(*stop_units({units}))"
+    script = f"from agent.guided.hosts.system import stop_units; print(*stop_units({units}))"
     host.box.run("systemctl", "start", *units)
     outputs = [host.box.run(sys.executable, "-c", script, env={"PYTHONPATH": str(PROJECT)}) for _ in range(2)]
     assert outputs == ["stubborn.service", ""]

@@ -27,7 +27,7 @@ FILES = {
         "[Install]\nWantedBy=timers.target",
     }.items()
 }
-UNGUARD = f"from agent.cli.guided.unprotect.boot import start; assert not list(start({TIMERS}))"
+UNGUARD = f"from agent.protect.unprotect.boot import start; assert not list(start({TIMERS}))"
 
 
 @pytest.mark.long

@@ -15,7 +15,7 @@ import pytest
 
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
-from agent.system.leftovers import MAIN_DIRECTORY
+from agent.system.files.leftovers import MAIN_DIRECTORY
 from tests.machines.machine import wait_until
 from tests.support.capabilities import SYSTEMD, program, require
 from tests.systemd.systemd_container import TIMEOUT_S, SystemdContainer
@@ -62,14 +62,14 @@ resource.mail-service = { kit = "systemd", unit = "mail.service", guard = true }
 KAGE = f"""#!{sys.executable}
 import os, sys
 from unittest.mock import patch
-from agent.cli.guided.unprotect.inventory import Inventory
+from agent.protect.unprotect.inventory import Inventory
 from agent.cli.main import main
 
 Inventory._is_on_mirror = lambda self, tag: tag.endswith("-disk")
 if fault := os.environ["FAULT"].split():
     os.environ["KAGE_REPETITION"] = "1"  # As after a crash of the host, systemd does not repeat the command.
     effect = OSError("injected") if fault[0] == "fail" else lambda *_: os.kill(os.getpid(), 9)
-    patch("agent.cli.guided.unprotect." + fault[1], side_effect=effect).start()
+    patch("agent.protect.unprotect." + fault[1], side_effect=effect).start()
 sys.exit(main())
 """
 KINDS = {

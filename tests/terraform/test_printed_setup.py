@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli.guided.conventions import NewCluster, notice_topic, render_destinations, route_parameters
+from agent.guided.conventions import NewCluster, notice_topic, render_destinations, route_parameters
 from tests.aws_server import REGION, World
 from tests.aws_server.fixtures import aws_process, aws_server, only_loopback, world
 from tests.aws_server.new_account import ROLE

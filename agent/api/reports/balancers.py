@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import msgspec
 
-from agent.pools.gateways import GatewayView
+from agent.plan.pools.gateways import GatewayView
 
 BALANCERS = ("haproxy",)  # Recovery kits that have a backend pool.
 MEMBER_STATES = ("up", "down", "closing", "draining", "drained")

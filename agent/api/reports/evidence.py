@@ -8,9 +8,9 @@ import msgspec
 
 from agent.api.reports.balancers import PoolReport
 from agent.api.reports.commands import TaskView
+from agent.api.reports.condition_view import ConditionView
 from agent.api.reports.mirrors import MirrorReport
-from agent.pools.reports import PoolShown
-from agent.system.condition_view import ConditionView
+from agent.api.reports.pools import PoolShown
 
 
 class Evidence(msgspec.Struct, frozen=True):

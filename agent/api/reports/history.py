@@ -26,7 +26,7 @@ class EventView(msgspec.Struct, frozen=True, kw_only=True):
     took_ms: int | None = None
     outcome: str | None = None  # The result of an action, such as "timed-out".
     reason: str | None = None  # The reason code of an ownership decision, such as "owner-lost".
-    # The message ID and values that `text` was rendered from; see agent/core/phrases.py.
+    # The message ID and values that `text` was rendered from; see agent/core/text/phrases.py.
     phrase: dict[str, Any] | None = None
 
 

@@ -6,13 +6,13 @@ from typing import Any
 
 import msgspec
 
+from agent.api.reports.causes import Cause
 from agent.api.reports.commands import TaskView
-from agent.pools.reports import PolicyStatus, PoolShown
-from agent.system.causes import Cause
-from agent.system.condition_view import ConditionView
-from agent.system.filesystem_view import FilesystemView
-from agent.system.operation_record import OperationRecord
-from agent.system.service_view import ServiceView
+from agent.api.reports.condition_view import ConditionView
+from agent.api.reports.filesystem_view import FilesystemView
+from agent.api.reports.operation_record import OperationRecord
+from agent.api.reports.pools import PolicyStatus, PoolShown
+from agent.api.reports.service_view import ServiceView
 
 Values = dict[str, str | list[str]]  # Placeholder values of a message, by placeholder name.
 
@@ -169,7 +169,7 @@ class Advice(Saying, frozen=True, kw_only=True):
 class Verdict(Saying, frozen=True, kw_only=True):
     """The health summary of a hierarchy: whether and where it runs, the reasons, and the recommended actions.
 
-    It is computed by `agent.api.analysis.verdict`.
+    It is computed by `agent.health.verdict`.
     """
 
     tone: str  # "ok" | "warning" | "moving" | "asks" | "down" | "unknown" | "off"
@@ -209,7 +209,7 @@ class Explained(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CauseEntry(msgspec.Struct, frozen=True, kw_only=True):
-    """One fault with its consequences and its remedy, computed by `agent.api.analysis.causes`.
+    """One fault with its consequences and its remedy, computed by `agent.health.causes.causes`.
 
     Its sentence is "EFFECT, because CAUSE", or the cause alone if `effect` is None.
     """
@@ -234,7 +234,7 @@ class QuorumView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HealthReport(msgspec.Struct, frozen=True, kw_only=True):
-    """The health state of the cluster as seen by one node, computed by `agent.api.analysis.health`."""
+    """The health state of the cluster as seen by one node, computed by `agent.health.health`."""
 
     state: str  # "healthy" | "degraded" | "unknown" | "down"
     services: dict[str, str]  # The state of each hierarchy and managed pool.

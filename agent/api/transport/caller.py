@@ -1,7 +1,7 @@
 """Identification of the user behind an API request.
 
 `kage` and the web console send the user name in the `From` header, and the agent records it in events. The
-name is informational and grants no permission; `agent.api.routes.auth` handles authorization.
+name is informational and grants no permission; `agent.server.routes.auth` handles authorization.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING
 from urllib.parse import quote, unquote
 
-from agent.system.operation_record import REQUESTER
+from agent.api.reports.operation_record import REQUESTER
 from agent.system.text import one_line
 from agent.system.withholding import find_withheld
 

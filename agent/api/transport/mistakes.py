@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 from starlette.responses import Response
 
+from agent.api.reports.run_record import Failure, Line
 from agent.api.transport.responses import to_json
-from agent.core.phrases import Phrase
+from agent.core.text.phrases import Phrase
 from agent.i18n import in_english
-from agent.system.run_record import Failure, Line
 
 
 def describe_mistake(field: str, cause: Phrase) -> Failure:

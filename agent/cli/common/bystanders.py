@@ -11,8 +11,8 @@ from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.api.reports import HierarchyView, StatusReport
 from agent.api.reports.commands import BystandersReport, ProcessView
-from agent.cli.ui.terminal import print_error
-from agent.system import procfs
+from agent.system.processes import procfs
+from agent.terminal.output import print_error
 
 MAX_ANCESTORS = 100
 SEARCH_BUDGET_S = 3.0  # No further hierarchy is searched after this time, so that the move can start.

@@ -12,10 +12,10 @@ from typing import Any
 
 from agent.config.model import Config
 from agent.core.ids import NodeId, Tag
-from agent.executor.data_placement import is_on_system_disk
 from agent.executor.factory import KitCreationError, KitFactory
-from agent.executor.needed_directories import find_uncreated
-from agent.system import tmpfiles
+from agent.executor.starts.data_placement import is_on_system_disk
+from agent.executor.starts.needed_directories import find_uncreated
+from agent.system.systemd import tmpfiles
 from recovery_kits.contract import CommandFailed, Finding
 from recovery_kits.databases.kit import DatabaseKit, DatabaseParameters
 from recovery_kits.sdk.takeover import NeededDirectory

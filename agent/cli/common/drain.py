@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from agent.pools.reports import PoolShown
+from agent.api.reports.pools import PoolShown
 
 _DRAIN_STAGES = {
     "sessions": "draining: waiting for sessions",

@@ -6,11 +6,11 @@ import time
 from argparse import Namespace
 from collections.abc import Sequence
 
-from agent.api.analysis.event_filter import CLOCK_SKEW_S, MAX_LIMIT, HistoryQuery
+from agent.api.event_filter import CLOCK_SKEW_S, MAX_LIMIT, HistoryQuery
 from agent.api.reports import SourceView
 from agent.cli.parser import Default
-from agent.cli.ui.terminal import print_error
 from agent.cli.ui.times import time_range
+from agent.terminal.output import print_error
 
 
 def filter_from_options(options: Namespace, count: int) -> HistoryQuery:

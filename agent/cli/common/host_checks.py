@@ -27,18 +27,18 @@ from agent.config.toml.host_port import HostPort
 from agent.console.ports import CONSOLE_USER, HOST, console_port
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.doctor.host import is_ec2_instance
-from agent.executor.check_runner import run_check
-from agent.executor.confinement import describe_unconfined
+from agent.executor.checks.check_runner import run_check
+from agent.executor.checks.probe import build_probes
 from agent.executor.factory import KitFactory
-from agent.executor.preflight import (
+from agent.executor.starts.confinement import describe_unconfined
+from agent.executor.starts.preflight import (
     find_alias_conflicts,
     provider_of,
     unproved_access,
     validate_resource,
     with_location,
 )
-from agent.executor.probe import build_probes
-from agent.executor.takeover import TakeoverVerifier
+from agent.executor.starts.takeover import TakeoverVerifier
 from agent.fencing import watchdog
 from agent.fencing.factory import open_fence
 from agent.i18n import in_english

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
-from agent.cli.common.config_file import AGENT_TIMEOUT_S
 from agent.config.model import Config
+from agent.terminal.config_file import AGENT_TIMEOUT_S
 
 
 def describe_script_probes(config: Config, socket: Path) -> list[str]:

@@ -16,11 +16,11 @@ from typing import Any
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.api.reports import StatusReport
-from agent.api.views.upgrade_plan import parse_release
 from agent.cli.common.database_directories import find_uncreated_directories
 from agent.config.model import Config
 from agent.core.model import Resource
-from agent.system import user_paths
+from agent.server.views.upgrade_plan import parse_release
+from agent.system.files import user_paths
 from agent.system.manual import page
 from recovery_kits.contract import Finding
 

@@ -10,11 +10,11 @@ from typing import Any
 import msgspec
 
 from agent.api.client import AgentClient
-from agent.cli import exits
+from agent.api.reports.pools import InstanceView, PoolShown
 from agent.cli.ui.pool_warnings import fetch_managed_pools
-from agent.cli.ui.screen import Cell, Grid, Row, Screen
-from agent.cli.ui.terminal import print_json
-from agent.pools.reports import InstanceView, PoolShown
+from agent.terminal import exits
+from agent.terminal.output import print_json
+from agent.terminal.screen import Cell, Grid, Row, Screen
 
 
 class WorkerView(msgspec.Struct, frozen=True, kw_only=True):

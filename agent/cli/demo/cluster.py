@@ -17,7 +17,7 @@ from agent.cli.common.demo_files import LOG_FILE, POWER_SWITCH
 from agent.cli.demo import cleanup, layout, service
 from agent.cli.demo.layout import NODES, DemoError
 from agent.console.ports import HOST, PORT_VARIABLE
-from agent.system.programs import PYTHON_MODULE
+from agent.system.processes.programs import PYTHON_MODULE
 
 WAIT_TIMEOUT_S = 300.0  # This is generous, because a slow host must not fail the demo.
 _POLL_INTERVAL_S = 0.1

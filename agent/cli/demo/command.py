@@ -13,17 +13,17 @@ from contextlib import suppress
 
 import msgspec
 
-from agent.cli import exits
 from agent.cli.common.demo_files import POWER_SWITCH
 from agent.cli.demo import service
 from agent.cli.demo.client import INTERVAL_S, Client
 from agent.cli.demo.cluster import WAIT_TIMEOUT_S, Cluster, running_cluster
 from agent.cli.demo.layout import HIERARCHY, NODES, DemoError
-from agent.cli.ui.terminal import print_error, print_json_line, print_line
 from agent.console.ports import HOST
 from agent.decoding import decode_json
 from agent.system import syscalls
-from agent.system.programs import KAGE_COMMAND, kage_command
+from agent.system.processes.programs import KAGE_COMMAND, kage_command
+from agent.terminal import exits
+from agent.terminal.output import print_error, print_json_line, print_line
 from recovery_kits.linux.sockets import conflicting_listeners
 
 USUAL_OUTAGE_S = 3.5  # The default preset waits 2.1 s, and the service starts in well under a second.

@@ -11,14 +11,14 @@ import os
 import sys
 from pathlib import Path
 
-from agent import daemon
 from agent.cli.common.demo_files import POWER_SWITCH
 from agent.config.model import SelfFence
+from agent.daemon.main import run
 from agent.fencing.guardian_supervisor import GuardianSupervisor
 from agent.fencing.self_fence import fence_self
 from agent.fencing.watchdog import Watchdog
+from agent.health.space.gauge import BORROWED_DEVICES
 from agent.runtime.platform import Platform
-from agent.services.space.gauge import BORROWED_DEVICES
 
 
 def confined_platform(directory: Path, boot_id: str) -> Platform:
@@ -40,7 +40,7 @@ def main(directory: Path, boot_id: str) -> int:
     os.environ.setdefault(BORROWED_DEVICES, "")  # A full disk of the host is no part of the demo.
     platform = confined_platform(directory, boot_id)
     config, node = directory / "cluster.toml", directory.name
-    return daemon.run(config, node, directory / "state", directory / "run", platform=platform)
+    return run(config, node, directory / "state", directory / "run", platform=platform)
 
 
 if __name__ == "__main__":

@@ -21,7 +21,7 @@ from pathlib import Path
 
 from agent.cli.common.demo_files import POWER_SWITCH
 from agent.cli.demo import cleanup
-from agent.system.programs import PYTHON_MODULE
+from agent.system.processes.programs import PYTHON_MODULE
 
 _POLL_INTERVAL_S = 0.25
 _MAX_FAILURES = 3  # The host gives up after this many consecutive failures of a program.

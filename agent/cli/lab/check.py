@@ -21,14 +21,14 @@ from pathlib import Path
 import msgspec
 
 from agent import version
-from agent.cli import exits
 from agent.cli.lab.account import Account
 from agent.cli.lab.errors import LabError
 from agent.cli.lab.outputs import Lab, read_lab
 from agent.cli.lab.report import LabReport, report_text
 from agent.cli.lab.steps import Steps, print_progress
 from agent.cli.lab.undo_log import Changes, UndoLog, exclusive
-from agent.cli.ui.terminal import confirm_by_typing, print_error, print_json, print_line, print_text
+from agent.terminal import exits
+from agent.terminal.output import confirm_by_typing, print_error, print_json, print_line, print_text
 
 INTERRUPTED = "the check was interrupted"
 

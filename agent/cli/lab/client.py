@@ -14,9 +14,9 @@ from agent.cli.lab.account import COMMAND_TIMEOUT_S, Account
 from agent.cli.lab.errors import LabError, retry
 from agent.cli.lab.outputs import CLIENT
 from agent.cli.lab.report import Measurement
-from agent.cli.operate import outage_probe
 from agent.config.toml import host_port
 from agent.decoding import decode_json
+from agent.guided import outage_probe
 
 MARKER_PREFIX = "/run/kage-lab-check."
 START_TIMEOUT_S = 30.0

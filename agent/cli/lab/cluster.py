@@ -7,12 +7,12 @@ from typing import TypeVar
 
 import msgspec
 
-from agent.api.analysis.health import HEALTHY, problem_sentence
-from agent.api.analysis.lookup import find_hierarchy
+from agent.api.lookup import find_hierarchy
 from agent.api.reports import HierarchyView, ReadyView, StatusReport
 from agent.cli.lab.account import Account
 from agent.cli.lab.errors import LabError, retry
 from agent.decoding import decode_json
+from agent.health.health import HEALTHY, problem_sentence
 
 T = TypeVar("T")
 

@@ -6,7 +6,7 @@ import time
 
 import msgspec
 
-from agent.core.durations import format_measured_ms
+from agent.core.text.durations import format_measured_ms
 
 
 class Measurement(msgspec.Struct, frozen=True, kw_only=True):

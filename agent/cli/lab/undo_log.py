@@ -18,10 +18,10 @@ import msgspec
 
 from agent.cli.lab.errors import LabError
 from agent.cli.lab.outputs import Lab
-from agent.system.atomic_file import replace_file
-from agent.system.documents import DamagedDocumentError, read_document
+from agent.storage.documents import DamagedDocumentError, read_document
+from agent.storage.stores import StoreKind
+from agent.system.files.atomic_file import replace_file
 from agent.system.manual import page
-from agent.system.stores import StoreKind
 
 FILE_NAME = "lab-check.undo.json"
 

@@ -16,8 +16,8 @@ import sys
 import time
 from pathlib import Path
 
-from agent.cli.operate.outage_probe import CONNECT_TIMEOUT_S, PROBE_INTERVAL_S, OutageProbe
 from agent.config.toml.host_port import HostPort
+from agent.guided.outage_probe import CONNECT_TIMEOUT_S, PROBE_INTERVAL_S, OutageProbe
 
 WRITE_TIMEOUT_S = 1.0
 FIRST_WRITE_TIMEOUT_S = 20.0

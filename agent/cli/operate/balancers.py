@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec import structs
 
-from agent.api.analysis.goals import Observation
 from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport
 from agent.api.reports.balancers import (
@@ -17,17 +16,18 @@ from agent.api.reports.balancers import (
     describe_node_error,
     has_address,
 )
-from agent.cli import exits
+from agent.api.reports.pools import PoolShown
 from agent.cli.common.drain import describe_drain
-from agent.cli.common.polling import Waiter
 from agent.cli.operate.cache import describe_cache
 from agent.cli.operate.pools import format_in_flight, format_weight
 from agent.cli.operate.pools import managed_pools_page as instances_page
 from agent.cli.ui.pool_warnings import fetch_managed_pools
-from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
-from agent.cli.ui.terminal import print_error, print_json, print_response
-from agent.pools.gateways import GatewayView
-from agent.pools.reports import PoolShown
+from agent.health.goals import Observation
+from agent.plan.pools.gateways import GatewayView
+from agent.terminal import exits
+from agent.terminal.output import print_error, print_json, print_response
+from agent.terminal.screen import Cell, Grid, Page, Row, Screen
+from agent.terminal.waiting.polling import Waiter
 
 DRAIN_POLL_INTERVAL_S = 1.0  # The interval at which a load balancer advances its drains.
 AGENT_RESTART_TIMEOUT_S = 60.0  # How long `--wait` tolerates an agent that does not respond.

@@ -6,7 +6,7 @@ from argparse import Namespace
 
 from agent.api.client import AgentClient
 from agent.api.reports.balancers import PoolDetails
-from agent.cli.ui.terminal import print_response
+from agent.terminal.output import print_response
 
 
 def purge(options: Namespace) -> int:

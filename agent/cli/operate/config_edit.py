@@ -21,7 +21,6 @@ from pathlib import Path
 from agent.api.client import AgentClient
 from agent.api.reports import ChangeReport
 from agent.api.reports.configuration import APPLIED_WITHIN_S
-from agent.cli import exits
 from agent.cli.common.merge import merge
 from agent.cli.setup.config import (
     apply_config_text,
@@ -30,12 +29,13 @@ from agent.cli.setup.config import (
     read_overrides,
     read_validated_text,
 )
-from agent.cli.ui.plan import plan_page
-from agent.cli.ui.screen import Screen
-from agent.cli.ui.terminal import print_error, print_response, read_line
 from agent.config.load import digest_of
-from agent.system.atomic_file import replace_file
+from agent.system.files.atomic_file import replace_file
 from agent.system.text import sanitize, shell_word
+from agent.terminal import exits
+from agent.terminal.output import print_error, print_response, read_line
+from agent.terminal.plan import plan_page
+from agent.terminal.screen import Screen
 
 _DEFAULT_EDITORS = ("editor", "nano", "vim", "vi")
 _EDITOR_HINT = "name an editor that waits until the file is closed, as in: sudo EDITOR=nano kage config edit"

@@ -11,14 +11,14 @@ from agent.api.reports import (
     DrillReport,
     DrillsReport,
 )
-from agent.cli import exits
 from agent.cli.common.arguments import read_options
-from agent.cli.common.kills import KillReporter
-from agent.cli.operate.drill_runner import DrillOptions, run_drill
-from agent.cli.ui.bar_chart import bar_chart
-from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
-from agent.cli.ui.terminal import print_error, print_json
-from agent.core.durations import format_measured_ms
+from agent.core.text.durations import format_measured_ms
+from agent.guided.drill_runner import DrillOptions, run_drill
+from agent.terminal import exits
+from agent.terminal.bar_chart import bar_chart
+from agent.terminal.output import print_error, print_json
+from agent.terminal.screen import Cell, Grid, Page, Row, Screen
+from agent.terminal.waiting.kills import KillReporter
 
 
 def drill(options: Namespace) -> int:

@@ -12,20 +12,20 @@ import os
 from argparse import Namespace
 from dataclasses import replace
 
-from agent.api.analysis.goals import Goal, Observation, describe_actions, in_service_on, is_making_progress
-from agent.api.analysis.verdict import verdict_headline
 from agent.api.client import AgentClient
 from agent.api.reports import HierarchyView, MoveReport, StatusReport
-from agent.cli import exits
 from agent.cli.common import bystanders
 from agent.cli.common.arguments import read_options
-from agent.cli.common.goals import observe
-from agent.cli.common.kills import KillReporter
-from agent.cli.common.moves import MoveWatcher
-from agent.cli.common.overtime import OvertimeWarnings
-from agent.cli.common.polling import Waiter, WaitOptions, WaitResult, all_of
-from agent.cli.ui.terminal import print_error, print_json, print_line
-from agent.system import sd_notify
+from agent.health.goals import Goal, Observation, describe_actions, in_service_on, is_making_progress
+from agent.health.verdict import verdict_headline
+from agent.system.systemd import sd_notify
+from agent.terminal import exits
+from agent.terminal.output import print_error, print_json, print_line
+from agent.terminal.waiting.goals import observe
+from agent.terminal.waiting.kills import KillReporter
+from agent.terminal.waiting.moves import MoveWatcher
+from agent.terminal.waiting.overtime import OvertimeWarnings
+from agent.terminal.waiting.polling import Waiter, WaitOptions, WaitResult, all_of
 
 EXIT_MARGIN_S = 30  # systemd kills the command this long after its own timeout.
 

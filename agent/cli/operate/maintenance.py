@@ -9,21 +9,21 @@ from argparse import Namespace
 from dataclasses import replace
 from functools import partial
 
-from agent.api.analysis.goals import Goal, Observation, phase_on, stopped_everywhere
-from agent.api.analysis.lookup import find_hierarchy
 from agent.api.client import AgentClient
+from agent.api.lookup import find_hierarchy
 from agent.api.reports import HierarchyView, MoveReport, StatusReport
-from agent.cli import exits
+from agent.api.reports.pools import PoolShown
 from agent.cli.common import bystanders
 from agent.cli.common.arguments import read_options
 from agent.cli.common.drain import describe_pending_instances
-from agent.cli.common.goals import observe
-from agent.cli.common.kills import KillReporter
-from agent.cli.common.moves import MoveWatcher
-from agent.cli.common.overtime import OvertimeWarnings
-from agent.cli.common.polling import Waiter, WaitOptions, WaitResult, all_of, pending
-from agent.cli.ui.terminal import describe_refusal, print_error, print_json, print_line
-from agent.pools.reports import PoolShown
+from agent.health.goals import Goal, Observation, phase_on, stopped_everywhere
+from agent.terminal import exits
+from agent.terminal.output import describe_refusal, print_error, print_json, print_line
+from agent.terminal.waiting.goals import observe
+from agent.terminal.waiting.kills import KillReporter
+from agent.terminal.waiting.moves import MoveWatcher
+from agent.terminal.waiting.overtime import OvertimeWarnings
+from agent.terminal.waiting.polling import Waiter, WaitOptions, WaitResult, all_of, pending
 
 
 def enable_maintenance(options: Namespace) -> int:

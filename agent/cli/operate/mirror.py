@@ -6,11 +6,11 @@ from argparse import Namespace
 from collections.abc import Mapping
 
 from agent.api.client import AgentClient
-from agent.cli import exits
-from agent.cli.operate.mirror_jobs import print_mirror_response
 from agent.cli.ui.mirror import mirrors_page
-from agent.cli.ui.screen import Screen
-from agent.cli.ui.terminal import print_json
+from agent.guided.mirror_jobs import print_mirror_response
+from agent.terminal import exits
+from agent.terminal.output import print_json
+from agent.terminal.screen import Screen
 
 
 def show_mirrors(options: Namespace) -> int:

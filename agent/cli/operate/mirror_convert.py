@@ -10,20 +10,20 @@ from __future__ import annotations
 from argparse import Namespace
 from collections.abc import Mapping
 
-from agent.api.analysis.replicas import mismatched_filesystem
 from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport
 from agent.api.reports.mirrors import MirrorReport
-from agent.cli import exits
 from agent.cli.common.arguments import read_options
-from agent.cli.operate.mirror_creation import (
+from agent.guided.mirror_creation import (
     FirstReplicaOptions,
     activate_first_replica,
     parse_node_list,
     prepare_disks,
 )
-from agent.cli.operate.mirror_jobs import await_job, print_mirror_response
-from agent.cli.ui.terminal import print_error, print_json, print_line
+from agent.guided.mirror_jobs import await_job, print_mirror_response
+from agent.health.replicas import mismatched_filesystem
+from agent.terminal import exits
+from agent.terminal.output import print_error, print_json, print_line
 
 
 def convert(arguments: Namespace) -> int:

@@ -12,13 +12,12 @@ import sys
 from argparse import Namespace
 from collections.abc import Iterator
 
-from agent.api.analysis.replicas import describe_data_age, replica_set
 from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport
 from agent.api.reports.mirrors import MirrorReport
-from agent.cli import exits
 from agent.cli.common.arguments import read_options
-from agent.cli.operate.mirror_creation import (
+from agent.core.enums import Holds
+from agent.guided.mirror_creation import (
     CreationOptions,
     activate_replica,
     check_node,
@@ -26,10 +25,11 @@ from agent.cli.operate.mirror_creation import (
     hierarchy_mirrors,
     parse_node_list,
 )
-from agent.cli.operate.mirror_jobs import ReplicaOptions, print_mirror_response
-from agent.cli.operate.mirror_new_disks import NEW_VOLUME_NOTE, unrecognised_disks
-from agent.cli.ui.terminal import confirm_by_typing, print_error
-from agent.core.enums import Holds
+from agent.guided.mirror_jobs import ReplicaOptions, print_mirror_response
+from agent.guided.mirror_new_disks import NEW_VOLUME_NOTE, unrecognised_disks
+from agent.health.replicas import describe_data_age, replica_set
+from agent.terminal import exits
+from agent.terminal.output import confirm_by_typing, print_error
 
 
 def create(options: Namespace) -> int:

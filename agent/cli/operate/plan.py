@@ -6,19 +6,19 @@ from argparse import Namespace
 
 from msgspec.structs import replace
 
-from agent.api.analysis.lookup import require_hierarchy
-from agent.api.analysis.standby import describe_no_standby, ranked_standbys
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
+from agent.api.lookup import require_hierarchy
 from agent.api.reports import PlanReport, PlanWanted, StandbyView
 from agent.api.reports.configuration import APPLIED_WITHIN_S
-from agent.cli import exits
-from agent.cli.common.standby import best_standby, find_ready_standby
+from agent.api.reports.readiness_checks import SETTINGS_CHECKS, CheckId
 from agent.cli.setup.config import read_overrides, read_validated_text
-from agent.cli.ui.plan import needs_force, plan_page
-from agent.cli.ui.screen import Screen
-from agent.cli.ui.terminal import print_error, print_json
-from agent.system.readiness_checks import SETTINGS_CHECKS, CheckId
+from agent.health.standby import describe_no_standby, ranked_standbys
+from agent.terminal import exits
+from agent.terminal.output import print_error, print_json
+from agent.terminal.plan import needs_force, plan_page
+from agent.terminal.screen import Screen
+from agent.terminal.waiting.standby import best_standby, find_ready_standby
 
 
 def show_plan(options: Namespace) -> int:

@@ -9,17 +9,17 @@ import time
 from argparse import Namespace
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from agent.api.analysis.goals import Observation
 from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport
 from agent.api.reports.balancers import PoolMemberView
-from agent.cli import exits
+from agent.api.reports.pools import InstanceView, PoolShown
 from agent.cli.common.drain import describe_drain
-from agent.cli.common.polling import Waiter
 from agent.cli.ui.pool_warnings import NO_COORDINATOR
-from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
-from agent.cli.ui.terminal import print_json, print_response
-from agent.pools.reports import InstanceView, PoolShown
+from agent.health.goals import Observation
+from agent.terminal import exits
+from agent.terminal.output import print_json, print_response
+from agent.terminal.screen import Cell, Grid, Page, Row, Screen
+from agent.terminal.waiting.polling import Waiter
 
 STYLES = {"up": "green", "failed": "bold red", "lost": "bold red", "down": "dim"}
 ROLL_START_TIMEOUT_S = 3.0  # The pool coordinator runs twice a second.

@@ -7,23 +7,18 @@ from argparse import Namespace
 from collections.abc import Sequence
 from pathlib import Path
 
-from agent.api.analysis.lookup import require_hierarchy
 from agent.api.client import AgentClient
+from agent.api.lookup import require_hierarchy
 from agent.api.reports import HierarchyView
-from agent.cli import exits
-from agent.cli.common.config_files import (
-    StandbyFile,
-    describe_unmatched,
-    find_differences,
-    with_link_targets,
-)
+from agent.api.requests.files import FileRequest, copy_rank
 from agent.cli.show.ready import await_ready, show_ready
-from agent.cli.ui.terminal import confirm_by_typing, print_error, print_json, print_line
 from agent.i18n import in_english
-from agent.runtime.comparison.directions import describe_cause, describe_commands
-from agent.services.config_files.descriptions import describe_difference
-from agent.services.config_files.messages import FileRequest, copy_rank
+from agent.readiness.comparison.directions import describe_cause, describe_commands
+from agent.readiness.files.descriptions import describe_difference
 from agent.system.text import shell_word
+from agent.terminal import exits
+from agent.terminal.config_files import StandbyFile, describe_unmatched, find_differences, with_link_targets
+from agent.terminal.output import confirm_by_typing, print_error, print_json, print_line
 
 
 def run_ready(options: Namespace) -> int:

@@ -9,28 +9,28 @@ import sys
 from argparse import Namespace
 from collections.abc import Callable
 
-from agent.api.analysis.goals import Goal, in_service_on, out_of_service
-from agent.api.analysis.lookup import (
+from agent.api.client import AgentClient
+from agent.api.lookup import (
     find_hierarchy,
     hierarchy_command,
     hierarchy_of_resource,
     require_hierarchy,
     stopped_resources,
 )
-from agent.api.analysis.standby import ranked_standbys
-from agent.api.analysis.verdict import verdict_headline
-from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport, HierarchyView, MoveReport, StatusReport
 from agent.api.reports.commands import SwitchoverReport
-from agent.cli import exits
 from agent.cli.common import bystanders
 from agent.cli.common.arguments import read_options
-from agent.cli.common.goal_steps import Step, run_steps, start_steps
-from agent.cli.common.goals import recovered, resource_stopped
-from agent.cli.common.moves import MoveWatcher
-from agent.cli.common.polling import WaitOptions
 from agent.cli.operate import service_all
-from agent.cli.ui.terminal import print_error, print_json
+from agent.health.goals import Goal, in_service_on, out_of_service
+from agent.health.standby import ranked_standbys
+from agent.health.verdict import verdict_headline
+from agent.terminal import exits
+from agent.terminal.output import print_error, print_json
+from agent.terminal.waiting.goal_steps import Step, run_steps, start_steps
+from agent.terminal.waiting.goals import recovered, resource_stopped
+from agent.terminal.waiting.moves import MoveWatcher
+from agent.terminal.waiting.polling import WaitOptions
 
 # The options of `kage start` that apply only to a whole hierarchy.
 _START_OPTIONS = ("node", "owner_is_off", "ignore_order", "use_local_config", "force")

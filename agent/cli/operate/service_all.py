@@ -7,15 +7,15 @@ from __future__ import annotations
 
 from argparse import Namespace
 
-from agent.api.analysis.goals import Observation
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.api.reports import MoveReport
 from agent.api.reports.commands import SequenceReport
-from agent.cli import exits
-from agent.cli.common.kills import KillReporter
-from agent.cli.common.polling import NO_RESPONSE, Waiter
-from agent.cli.ui.terminal import print_error, print_json, print_line
+from agent.health.goals import Observation
+from agent.terminal import exits
+from agent.terminal.output import print_error, print_json, print_line
+from agent.terminal.waiting.kills import KillReporter
+from agent.terminal.waiting.polling import NO_RESPONSE, Waiter
 
 
 class _Watcher:

@@ -8,23 +8,16 @@ from __future__ import annotations
 from argparse import Namespace
 from functools import partial
 
-from agent.api.analysis.goals import (
-    describe_failure,
-)
-from agent.api.analysis.lookup import (
-    hierarchy_of_resource,
-    require_hierarchy,
-    restarted_tags,
-    stopped_resources,
-)
-from agent.api.analysis.verdict import verdict_headline
 from agent.api.client import AgentClient
+from agent.api.lookup import hierarchy_of_resource, require_hierarchy, restarted_tags, stopped_resources
 from agent.api.reports import HierarchyView, StatusReport
 from agent.cli.common.arguments import read_options
-from agent.cli.common.goal_steps import Step, run_steps
-from agent.cli.common.polling import WaitOptions
-from agent.cli.common.restarts import restarted
 from agent.cli.operate.service import not_running_hint, note_shared_name, refuse
+from agent.health.goals import describe_failure
+from agent.health.verdict import verdict_headline
+from agent.terminal.waiting.goal_steps import Step, run_steps
+from agent.terminal.waiting.polling import WaitOptions
+from agent.terminal.waiting.restarts import restarted
 
 
 def restart(options: Namespace) -> int:

@@ -7,8 +7,8 @@ from argparse import Namespace
 
 from agent.api.client import AgentClient
 from agent.api.reports import TaskView
-from agent.cli import exits
-from agent.cli.ui.terminal import print_error, print_json, print_line, print_response
+from agent.terminal import exits
+from agent.terminal.output import print_error, print_json, print_line, print_response
 
 
 def show_tasks(options: Namespace) -> int:

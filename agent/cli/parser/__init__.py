@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import NoReturn
 
 from agent import version
-from agent.cli import exits
 from agent.cli.parser import (
     admin,
     demo,
@@ -35,6 +34,7 @@ from agent.cli.parser import (
 from agent.cli.parser.builder import EXIT_CODES_HELP, CommandGroup
 from agent.cli.parser.values import Default
 from agent.system.paths import CONFIG, KEY_FILE, SOCKET, STATE_DIR
+from agent.terminal import exits
 
 __all__ = [
     "CONFIG",

@@ -7,8 +7,8 @@ from argparse import Action, ArgumentParser, Namespace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from agent.api.requests.data_overrides import DETACH_DATA, USE_OUTDATED_MIRROR
 from agent.cli.parser.values import duration_ms
-from agent.system.data_overrides import DETACH_DATA, USE_OUTDATED_MIRROR
 from agent.system.paths import STATE_DIR
 
 if TYPE_CHECKING:

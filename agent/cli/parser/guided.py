@@ -12,7 +12,7 @@ from agent.cli.parser.snapshots import add_backup_permissions
 
 
 def add_plan_options(parser: ArgumentParser) -> None:
-    """Add `--dry-run` and `--yes`, which `agent.cli.guided.steps.run_plan` reads."""
+    """Add `--dry-run` and `--yes`, which `agent.guided.steps.run_plan` reads."""
     add_dry_run(parser)
     parser.add_argument("--yes", action="store_true", help="apply the plan without asking for confirmation")
 

@@ -155,7 +155,7 @@ def _add_start_options(parser: ArgumentParser) -> None:
 def _recover(commands: CommandGroup) -> None:
     parser = commands.add(
         "recover",
-        "guided.recover:recover",
+        "operate.recover:recover",
         "run local recovery of a resource, and clear the recorded failures of its hierarchy",
     )
     parser.add_argument("name", metavar="TAG", help="the tag of the resource to recover")

@@ -57,7 +57,7 @@ def _check(commands: CommandGroup) -> None:
 def _doctor(commands: CommandGroup) -> None:
     parser = commands.add(
         "doctor",
-        "operate.snapshot_doctor:show_doctor",
+        "setup.snapshot_doctor:show_doctor",
         "check that this host and the AWS account meet the requirements of the configuration",
     )
     add_file(parser)
@@ -224,7 +224,7 @@ def _add_node_overrides(parser: ArgumentParser) -> None:
 
 def _node(commands: CommandGroup) -> None:
     actions = commands.add_actions(
-        commands.add("node", "guided.aws_commands:replace_node", "list, add, remove or replace cluster nodes")
+        commands.add("node", "setup.aws_commands:replace_node", "list, add, remove or replace cluster nodes")
     )
     parser = actions.add("list", "show.status:show_nodes", "show details of each node and its comm paths")
     parser.add_argument(
@@ -232,7 +232,7 @@ def _node(commands: CommandGroup) -> None:
     )
     parser = actions.add(
         "replace",
-        "guided.aws_commands:replace_node",
+        "setup.aws_commands:replace_node",
         "replace a node's host with a new host that keeps the node name",
     )
     parser.add_argument("node", metavar="NODE", help="the node whose host is lost or powered off")
@@ -249,7 +249,7 @@ def _node(commands: CommandGroup) -> None:
     add_force_quorum(parser)
     parser = actions.add(
         "add",
-        "guided.aws_commands:add_node",
+        "setup.aws_commands:add_node",
         "add a node to the cluster configuration; start its agent immediately afterwards",
     )
     parser.add_argument("node", metavar="NODE", help="the name of the new node")

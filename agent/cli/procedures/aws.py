@@ -5,9 +5,9 @@ from __future__ import annotations
 from argparse import Namespace
 
 from agent.cli.common.arguments import read_options
-from agent.cli.guided.aws.options import SetupOptions, TeardownOptions
-from agent.cli.guided.aws.setup import set_up
-from agent.cli.guided.aws.teardown import tear_down
+from agent.provision.aws.options import SetupOptions, TeardownOptions
+from agent.provision.aws.setup import set_up
+from agent.provision.aws.teardown import tear_down
 
 
 def run_setup(arguments: Namespace) -> int:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from argparse import Namespace
 
+from agent.backups.listing import ListOptions, list_backups
+from agent.backups.mirror_snapshot import SnapshotOptions, make_snapshot
 from agent.cli.common.arguments import read_options
-from agent.cli.operate.mirror_snapshot import SnapshotOptions, make_snapshot
-from agent.cli.operate.snapshot_list import ListOptions, list_backups
 
 
 def run_snapshot(arguments: Namespace) -> int:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from argparse import Namespace
 
 from agent.cli.common.arguments import read_options
-from agent.cli.guided.init import init
-from agent.cli.guided.init_options import InitOptions
+from agent.provision.init import init
+from agent.provision.init_options import InitOptions
 
 
 def run_init(arguments: Namespace) -> int:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import Namespace
 
 from agent.cli.common.arguments import read_options
-from agent.cli.setup.invite import InviteOptions, invite
+from agent.provision.exchange.invite import InviteOptions, invite
 
 
 def run_invite(arguments: Namespace) -> int:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import Namespace
 
 from agent.cli.common.arguments import read_options
-from agent.cli.guided.join import JoinOptions, join
+from agent.provision.join import JoinOptions, join
 
 
 def run_join(arguments: Namespace) -> int:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from argparse import Namespace
 
 from agent.cli.common.arguments import read_options
-from agent.cli.guided.protect import command
-from agent.cli.guided.protect.options import ProtectOptions
+from agent.protect import command
+from agent.protect.options import ProtectOptions
 
 
 def protect(arguments: Namespace) -> int:

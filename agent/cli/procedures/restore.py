@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from argparse import Namespace
 
+from agent.backups.restore.command import restore
+from agent.backups.restore.options import RestoreOptions
 from agent.cli.common.arguments import read_options
-from agent.cli.guided.restore.command import restore
-from agent.cli.guided.restore.options import RestoreOptions
 
 
 def run_restore(arguments: Namespace) -> int:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from argparse import Namespace
 
 from agent.cli.common.arguments import read_options
-from agent.cli.guided.unprotect import command
-from agent.cli.guided.unprotect.options import DestroyOptions, UnprotectOptions
+from agent.protect.unprotect import command
+from agent.protect.unprotect.options import DestroyOptions, UnprotectOptions
 
 
 def unprotect(arguments: Namespace) -> int:

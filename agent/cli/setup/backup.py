@@ -14,11 +14,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from agent.api.reports import AnswerReport
-from agent.cli import exits
-from agent.cli.common.archive import BadArchiveError
-from agent.cli.common.config_file import load_error_hint, load_file
-from agent.cli.setup.bundle import CONFIGURATION, Bundle, create_bundle, read_bundle
-from agent.cli.ui.terminal import print_error, print_response
 from agent.comm.keys import KeyFileError
 from agent.comm.passive_probe import collect_heartbeats, sending_peers
 from agent.config.errors import ConfigError
@@ -26,12 +21,17 @@ from agent.config.load import parse
 from agent.config.local_node import local_voter
 from agent.core.ids import NodeId
 from agent.i18n import in_english
+from agent.provision.exchange.bundle import CONFIGURATION, Bundle, create_bundle, read_bundle
 from agent.reconfig.active import SavedConfigDamagedError, read_saved_config
-from agent.reconfig.separation import find_separations
+from agent.reconfig.consequences.separation import find_separations
 from agent.reconfig.startup import LISTEN_INTERVALS
-from agent.system.atomic_file import create_file
-from agent.system.instance_lock import DirectoryInUseError, lock_directories
+from agent.system.files.atomic_file import create_file
+from agent.system.files.instance_lock import DirectoryInUseError, lock_directories
 from agent.system.text import shell_word
+from agent.terminal import exits
+from agent.terminal.archive import BadArchiveError
+from agent.terminal.config_file import load_error_hint, load_file
+from agent.terminal.output import print_error, print_response
 from recovery_kits.registry import kits
 
 

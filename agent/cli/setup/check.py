@@ -13,9 +13,6 @@ from pathlib import Path
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.api.reports import CheckReport, ProblemView
-from agent.cli import exits
-from agent.cli.common.config_file import AGENT_TIMEOUT_S, load_file
-from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.config.errors import ConfigError
 from agent.config.local_node import local_node
 from agent.config.model import Config
@@ -25,6 +22,9 @@ from agent.core.enums import Quorum
 from agent.core.ids import NodeId
 from agent.system.support import IS_LINUX
 from agent.system.text import sanitize
+from agent.terminal import exits
+from agent.terminal.config_file import AGENT_TIMEOUT_S, load_file
+from agent.terminal.output import print_error, print_json, print_line
 
 if IS_LINUX:
     from agent.cli.common.host_checks import run_host_checks

@@ -14,20 +14,20 @@ from pathlib import Path
 
 import msgspec
 
-from agent.api.analysis.goals import Observation
-from agent.api.analysis.lookup import find_hierarchy, unknown_name_message
 from agent.api.client import AgentClient
 from agent.api.errors import AgentTimeoutError, ApiError, Unreachable
+from agent.api.lookup import find_hierarchy, unknown_name_message
 from agent.api.reports import ChangeReport, ConfigReport, VersionView
 from agent.api.reports.configuration import APPLIED_WITHIN_S
-from agent.cli import exits
+from agent.api.requests.data_overrides import DATA_OVERRIDES, DETACH_DATA
 from agent.cli.common.arguments import read_options
-from agent.cli.common.config_changes import FOLLOW_HINT, POLL_INTERVAL_S, follow_change
-from agent.cli.common.kills import KillReporter
-from agent.cli.common.polling import Waiter, WaitOptions
-from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line, print_response
-from agent.system.data_overrides import DATA_OVERRIDES, DETACH_DATA
+from agent.health.goals import Observation
 from agent.system.text import sanitize
+from agent.terminal import exits
+from agent.terminal.output import ProgressLine, print_error, print_json, print_line, print_response
+from agent.terminal.waiting.config_changes import FOLLOW_HINT, POLL_INTERVAL_S, follow_change
+from agent.terminal.waiting.kills import KillReporter
+from agent.terminal.waiting.polling import Waiter, WaitOptions
 
 _HISTORY_HINT = "`kage config history` and `kage status` show which configuration is active"
 
@@ -164,7 +164,7 @@ def rollback(options: Namespace) -> int:
 
 def _report_deleted_services(client: AgentClient, version: VersionView) -> bool:
     """Print an error if a version dates from the middle of `kage protect`, and return whether it does."""
-    from agent.reconfig.detached_data import find_deleted_services  # noqa: PLC0415 (slow to load)
+    from agent.reconfig.consequences.detached_data import find_deleted_services  # noqa: PLC0415 (slow to load)
 
     if detached := find_deleted_services(client.config().text, version.text):
         tags = ", ".join(dict.fromkeys(data.tag for data in detached))

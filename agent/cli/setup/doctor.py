@@ -10,24 +10,24 @@ from contextlib import suppress
 from pathlib import Path
 
 from agent.api.reports import DoctorReport, DoctorView, FindingView
-from agent.cli import exits
-from agent.cli.common import client_interface
-from agent.cli.common.config_file import load_error_hint, load_file
 from agent.cli.common.host_checks import run_host_checks
-from agent.cli.common.jobs import describe_configured_jobs
 from agent.cli.common.proxy_warnings import find_proxy_warnings
-from agent.cli.common.resync_estimate import describe_coarse_bitmaps, describe_full_resync
 from agent.cli.common.script_probes import describe_script_probes
 from agent.cli.common.upgrade_warnings import find_upgrade_warnings
-from agent.cli.ui.terminal import print_error, print_json
 from agent.config.errors import ConfigError
 from agent.config.local_node import local_node
 from agent.config.model import Config
 from agent.config.resolve.workers import config_to_check, is_worker
 from agent.core.ids import NodeId
+from agent.doctor import client_interface
 from agent.doctor.checks import ACCOUNT, FIREWALL, DoctorCheck, run_checks, uses_aws
 from agent.doctor.contract import DoctorOutcome, DoctorVerdict
+from agent.guided.jobs import describe_configured_jobs
+from agent.protect.data.resync_estimate import describe_coarse_bitmaps, describe_full_resync
 from agent.system.text import one_line
+from agent.terminal import exits
+from agent.terminal.config_file import load_error_hint, load_file
+from agent.terminal.output import print_error, print_json
 from recovery_kits.contract import Finding
 from recovery_kits.mirror.md.sysfs import device_size_bytes
 

@@ -19,11 +19,11 @@ from io import TextIOWrapper
 from ipaddress import ip_address
 from pathlib import Path
 
-from agent.cli import exits
 from agent.cli.setup import lcdstatus
 from agent.cli.setup.lcdstatus import LcdstatusParseError, LifekeeperResource, LifekeeperStatus
-from agent.cli.ui.terminal import print_error, print_text
 from agent.system.text import decode_text, one_line
+from agent.terminal import exits
+from agent.terminal.output import print_error, print_text
 
 MAX_INPUT_BYTES = 1 << 22
 MAX_NAME_LENGTH = 63

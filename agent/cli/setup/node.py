@@ -6,13 +6,13 @@ import tomllib
 from argparse import Namespace
 from collections.abc import Callable, Mapping
 
-from agent.api.analysis.quorum_loss import force_command
 from agent.api.client import AgentClient
 from agent.api.reports import StatusReport
-from agent.cli import exits
 from agent.cli.setup import workers
 from agent.cli.setup.config import apply_config_text, read_change_options
-from agent.cli.ui.terminal import print_error, print_line
+from agent.health.quorum_loss import force_command
+from agent.terminal import exits
+from agent.terminal.output import print_error, print_line
 
 ConfigEdit = Callable[[str, str, Mapping[str, str]], str]
 HostAdvice = Callable[[str], str]  # Returns what a new host of a configuration needs, or "".

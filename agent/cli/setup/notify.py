@@ -10,20 +10,20 @@ from collections.abc import Sequence
 from contextlib import closing
 
 from agent.api.reports import NotifyTestView
-from agent.cli import exits
-from agent.cli.common.config_file import load_error_hint
-from agent.cli.ui.terminal import print_error, print_json
 from agent.config.errors import ConfigError
 from agent.config.load import load
 from agent.config.local_node import local_voter
 from agent.config.model import Config
 from agent.config.schema.notify import NotifySetup
-from agent.core.output import join_output
+from agent.core.text.output import join_output
 from agent.notify.cloudwatch import CloudWatch
 from agent.notify.contract import NotSentError
 from agent.notify.factory import RegionalSessions, open_destination
 from agent.notify.message import sample_message
 from agent.system.text import one_line
+from agent.terminal import exits
+from agent.terminal.config_file import load_error_hint
+from agent.terminal.output import print_error, print_json
 from recovery_kits.registry import kits
 
 SEND_TIMEOUT_S = 60.0  # The timeout for each destination.

@@ -5,14 +5,14 @@ from __future__ import annotations
 import sys
 from argparse import Namespace
 
-from agent.api.analysis.goals import Observation
 from agent.api.client import AgentClient
 from agent.api.reports.configuration import APPLIED_WITHIN_S
-from agent.cli import exits
 from agent.cli.common.arguments import read_options
-from agent.cli.common.polling import NO_RESPONSE, Waiter, WaitOptions
-from agent.cli.ui.terminal import confirm_by_typing, print_error, print_line, print_response
+from agent.health.goals import Observation
 from agent.system.text import sanitize
+from agent.terminal import exits
+from agent.terminal.output import confirm_by_typing, print_error, print_line, print_response
+from agent.terminal.waiting.polling import NO_RESPONSE, Waiter, WaitOptions
 
 POLL_INTERVAL_S = 0.3
 _NEXT_STEPS = (

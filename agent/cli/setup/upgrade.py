@@ -10,7 +10,11 @@ from pathlib import Path
 from agent import version
 from agent.api.client import AgentClient
 from agent.api.reports import ConfigReport, StatusReport, UpgradeStep
-from agent.api.views.upgrade_plan import (
+from agent.cli.common.upgrade_warnings import crossed_actions, find_behaviour_changes
+from agent.config.additions import RELEASED_VERSIONS, find_additions
+from agent.config.errors import ConfigError
+from agent.config.load import parse
+from agent.server.views.upgrade_plan import (
     explain_refusal,
     format_release,
     package_release,
@@ -18,14 +22,10 @@ from agent.api.views.upgrade_plan import (
     upgrade_blockers,
     upgrade_steps,
 )
-from agent.cli import exits
-from agent.cli.common.upgrade_warnings import crossed_actions, find_behaviour_changes
-from agent.cli.ui.terminal import print_error, print_json
-from agent.config.additions import RELEASED_VERSIONS, find_additions
-from agent.config.errors import ConfigError
-from agent.config.load import parse
 from agent.system.manual import page
 from agent.system.text import sanitize, shell_word
+from agent.terminal import exits
+from agent.terminal.output import print_error, print_json
 from recovery_kits.contract import Finding
 from recovery_kits.registry import kits
 

@@ -19,14 +19,14 @@ from typing import NamedTuple
 from agent.api.client import AgentClient
 from agent.api.reports import ChangeReport
 from agent.api.reports.configuration import APPLIED_WITHIN_S
-from agent.cli import exits
-from agent.cli.common.config_changes import follow_change
 from agent.cli.common.drain import describe_pending_instances
-from agent.cli.common.polling import Waiter, pending
 from agent.cli.common.workers import pools_of, worker_view
 from agent.cli.setup.config import apply_config_text, print_diff, read_change_options
 from agent.cli.ui.pool_warnings import fetch_managed_pools
-from agent.cli.ui.terminal import print_error, print_line, print_response
+from agent.terminal import exits
+from agent.terminal.output import print_error, print_line, print_response
+from agent.terminal.waiting.config_changes import follow_change
+from agent.terminal.waiting.polling import Waiter, pending
 
 DRAIN_TIMEOUT_MS = 3_600_000  # Applies without --timeout. The pools' own limits normally end a drain earlier.
 

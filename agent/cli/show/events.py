@@ -8,20 +8,16 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from agent.api.analysis.event_filter import (
-    CLOCK_SKEW_S,
-    MAX_LIMIT,
-    HistoryQuery,
-)
 from agent.api.client import AgentClient
 from agent.api.errors import Unreachable
+from agent.api.event_filter import CLOCK_SKEW_S, MAX_LIMIT, HistoryQuery
 from agent.api.reports import EventView
-from agent.cli import exits
 from agent.cli.common.history_options import filter_from_options, warn_about_gaps
-from agent.cli.ui.language import language
-from agent.cli.ui.screen import Cell, Page, Row, Screen
-from agent.cli.ui.terminal import print_error, print_json, print_json_line
 from agent.i18n import texts
+from agent.terminal import exits
+from agent.terminal.language import language
+from agent.terminal.output import print_error, print_json, print_json_line
+from agent.terminal.screen import Cell, Page, Row, Screen
 
 POLL_INTERVAL_S = 0.5
 STYLES = {"warning": "yellow", "alarm": "bold red"}

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from argparse import Namespace
 
-from agent.api.analysis.lookup import is_active_locally, require_hierarchy
 from agent.api.client import AgentClient
-from agent.cli import exits
-from agent.cli.ui.terminal import print_json
+from agent.api.lookup import is_active_locally, require_hierarchy
+from agent.terminal import exits
+from agent.terminal.output import print_json
 
 AGENT_TIMEOUT_S = 5.0  # The timeout is short so that a hung agent does not block the calling job.
 

@@ -10,10 +10,10 @@ import shutil
 from argparse import Namespace
 from pathlib import Path
 
-from agent.cli import exits
 from agent.cli.common.demo_files import LOG_FILE, POWER_SWITCH
-from agent.cli.ui.terminal import print_error
 from agent.cli.ui.times import time_range
+from agent.terminal import exits
+from agent.terminal.output import print_error
 
 DEFAULT_LINES = 100
 

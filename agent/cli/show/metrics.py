@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import Namespace
 
 from agent.api.client import AgentClient
-from agent.cli.ui.terminal import print_text
+from agent.terminal.output import print_text
 
 
 def show_metrics(options: Namespace) -> int:

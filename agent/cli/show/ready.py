@@ -7,18 +7,18 @@ from argparse import Namespace
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from agent.api.analysis.goals import Observation
-from agent.api.analysis.lookup import require_hierarchy
 from agent.api.client import AgentClient
+from agent.api.lookup import require_hierarchy
 from agent.api.reports import ReadyView, ShortfallView, StandbyView
 from agent.api.reports.mirrors import MirrorReport
-from agent.cli import exits
-from agent.cli.common.polling import Waiter
-from agent.cli.ui.screen import Cell, Page, Row, Screen
-from agent.cli.ui.terminal import erase_progress_line, print_error, print_json, print_line
-from agent.cli.ui.units import format_resync_progress
-from agent.core.durations import format_seconds
-from agent.system.service_view import ServiceView, is_untested
+from agent.api.reports.service_view import ServiceView, is_untested
+from agent.core.text.durations import format_seconds
+from agent.health.goals import Observation
+from agent.terminal import exits
+from agent.terminal.output import erase_progress_line, print_error, print_json, print_line
+from agent.terminal.screen import Cell, Page, Row, Screen
+from agent.terminal.units import format_resync_progress
+from agent.terminal.waiting.polling import Waiter
 
 POLL_INTERVAL_S = 2.0
 STALL_TIMEOUT_S = 600.0  # This also covers the first checks of a host that has just booted.

@@ -21,7 +21,7 @@ from pathlib import Path
 from agent.config.redaction import encodings, find_secrets, leaves, longest_first, redact, redact_toml
 from agent.config.toml.reader import Table
 from agent.reconfig.history import HISTORY_FILE, Version
-from agent.system.documents import inspect_document
+from agent.storage.documents import inspect_document
 from agent.system.text import decode_text
 from recovery_kits.registry import kits
 

@@ -5,15 +5,15 @@ from __future__ import annotations
 import time
 from argparse import Namespace
 
-from agent.api.analysis.event_filter import HistoryQuery
 from agent.api.client import AgentClient
+from agent.api.event_filter import HistoryQuery
 from agent.api.reports import AvailabilityReport, AvailabilityView, SpanView
-from agent.cli import exits
 from agent.cli.common.history_options import warn_about_gaps
 from agent.cli.ui.health import health_rows, state_name, state_style
-from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
-from agent.cli.ui.terminal import print_error, print_json
-from agent.core.durations import format_length
+from agent.core.text.durations import format_length
+from agent.terminal import exits
+from agent.terminal.output import print_error, print_json
+from agent.terminal.screen import Cell, Grid, Page, Row, Screen
 
 STYLES = {"failure": "bold red", "unknown": "yellow", "planned": ""}
 

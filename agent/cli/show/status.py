@@ -8,9 +8,21 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import asdict, replace
 
-from agent.api.analysis.cause_text import cause_sentence
-from agent.api.analysis.event_filter import HistoryQuery
-from agent.api.analysis.health import (
+from agent.api.client import AgentClient
+from agent.api.errors import ApiError
+from agent.api.event_filter import HistoryQuery
+from agent.api.lookup import require_hierarchy
+from agent.api.reports import EventView, HierarchyView, StatusReport, TimelineReport, WholeStatus
+from agent.api.reports.evidence import Evidence
+from agent.api.reports.mirrors import MirrorReport
+from agent.cli.show.events import events_page
+from agent.cli.show.timeline import timelines_page
+from agent.cli.ui.health import state_name
+from agent.cli.ui.pool_warnings import fetch_evidence, fetch_managed_pools
+from agent.cli.ui.status import has_stale_replica, nodes_page, status_page
+from agent.core.enums import Reason
+from agent.health.causes.cause_text import cause_sentence
+from agent.health.health import (
     DEGRADED,
     DOWN,
     HEALTHY,
@@ -20,24 +32,12 @@ from agent.api.analysis.health import (
     problem_sentence,
     with_health,
 )
-from agent.api.analysis.lookup import require_hierarchy
-from agent.api.analysis.verdict import verdict_sentence
-from agent.api.client import AgentClient
-from agent.api.errors import ApiError
-from agent.api.reports import EventView, HierarchyView, StatusReport, TimelineReport, WholeStatus
-from agent.api.reports.evidence import Evidence
-from agent.api.reports.mirrors import MirrorReport
-from agent.cli import exits
-from agent.cli.show.events import events_page
-from agent.cli.show.timeline import timelines_page
-from agent.cli.ui.health import state_name
-from agent.cli.ui.language import language
-from agent.cli.ui.pool_warnings import fetch_evidence, fetch_managed_pools
-from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen, to_renderable
-from agent.cli.ui.status import has_stale_replica, nodes_page, status_page
-from agent.cli.ui.terminal import print_error, print_json, print_line
-from agent.core.enums import Reason
+from agent.health.verdict import verdict_sentence
 from agent.system.text import sanitize
+from agent.terminal import exits
+from agent.terminal.language import language
+from agent.terminal.output import print_error, print_json, print_line
+from agent.terminal.screen import Cell, Grid, Page, Row, Screen, to_renderable
 
 REFRESH_INTERVAL_S = 0.25
 EVIDENCE_INTERVAL_S = 1.0  # Fetching the backends, pools and approvals involves the other nodes.

@@ -25,23 +25,23 @@ from typing import BinaryIO
 
 from agent import version
 from agent.api.reports import SupportReport
-from agent.cli import exits
-from agent.cli.common.archive import pack
 from agent.cli.show.redaction import make_redactor, redact_file
 from agent.cli.show.withheld_output import choose_withheld, find_log_start, withhold_output
-from agent.cli.ui.terminal import ProgressLine, print_error, print_json, print_line
 from agent.config.load import MAX_BYTES
 from agent.reconfig.active import SavedConfigDamagedError, read_saved_config
 from agent.storage.journal import FILE_BYTES, MAX_FILES
 from agent.storage.notice_log import EVENTS_FILE
 from agent.system import syscalls, withholding
-from agent.system.atomic_file import create_file
 from agent.system.blocking import BlockingRunner, shielded
-from agent.system.child import Child
-from agent.system.programs import KAGE_COMMAND
+from agent.system.files.atomic_file import create_file
+from agent.system.processes.child import Child
+from agent.system.processes.programs import KAGE_COMMAND
+from agent.system.processes.spawner import Lane, spawn
 from agent.system.sizes import format_bytes
-from agent.system.spawner import Lane, spawn
 from agent.system.text import one_line
+from agent.terminal import exits
+from agent.terminal.archive import pack
+from agent.terminal.output import ProgressLine, print_error, print_json, print_line
 
 COLLECT_TIMEOUT_S = 45.0  # Applies to each file of the bundle; the files are collected concurrently.
 MAX_FILE_BYTES = 2 * FILE_BYTES  # Applies to each file of the bundle; a longer file is truncated.

@@ -8,14 +8,14 @@ from collections.abc import Sequence
 
 from agent.api.client import AgentClient
 from agent.api.reports import TimelineReport
-from agent.cli import exits
 from agent.cli.common.history_options import filter_from_options, warn_about_gaps
-from agent.cli.ui.bar_chart import bar_chart
-from agent.cli.ui.language import language
-from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
-from agent.cli.ui.terminal import print_json
-from agent.core.phrases import message
+from agent.core.text.phrases import message
 from agent.i18n import texts
+from agent.terminal import exits
+from agent.terminal.bar_chart import bar_chart
+from agent.terminal.language import language
+from agent.terminal.output import print_json
+from agent.terminal.screen import Cell, Grid, Page, Row, Screen
 
 
 def show_timelines(options: Namespace) -> int:

@@ -15,10 +15,10 @@ import msgspec
 
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
-from agent.core.output import drop_output
+from agent.api.guest_view import filter_journal
+from agent.core.text.output import drop_output
 from agent.decoding import decode_json
 from agent.storage.notice_log import MAX_NOTICES, read_notice_file
-from agent.system.guest_view import filter_journal
 from agent.system.log import OUTPUT_MARK
 from agent.system.withholding import Withheld
 

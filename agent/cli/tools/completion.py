@@ -15,7 +15,7 @@ from pathlib import Path
 from agent.cli import names
 from agent.cli.parser import SOCKET, build_parser
 from agent.cli.parser.introspection import iter_subcommands, shared_options
-from agent.cli.ui.terminal import print_text
+from agent.terminal.output import print_text
 
 QUERY_TIMEOUT_S = 0.2
 KINDS = {  # The source of completions for each metavar; values of other metavars are not completed.

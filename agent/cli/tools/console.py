@@ -9,10 +9,10 @@ from getpass import getpass
 
 from agent.api.client import AgentClient
 from agent.api.transport.caller import local_user
-from agent.cli import exits
-from agent.cli.ui.terminal import print_error, print_json, print_line, read_line
 from agent.console.ports import CONSOLE_USER, HOST, console_port
 from agent.system.text import UNREADABLE, sanitize
+from agent.terminal import exits
+from agent.terminal.output import print_error, print_json, print_line, read_line
 from recovery_kits.linux.sockets import foreign_port_holders, port_holders
 
 MIN_PASSWORD_LENGTH = 12

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from argparse import Namespace
 
-from agent.cli import exits
 from agent.cli.parser import build_parser, suggest
 from agent.cli.parser.introspection import iter_subcommands
-from agent.cli.ui.terminal import print_error, print_text
+from agent.terminal import exits
+from agent.terminal.output import print_error, print_text
 
 
 def show_help(options: Namespace) -> int:

@@ -10,17 +10,17 @@ from agent.aws import AwsError
 from agent.aws.metadata import read_account
 from agent.aws.policy import MAX_INLINE_POLICY_SIZE, ArnScope, build_policy, policy_size
 from agent.aws.session import METADATA_TIMEOUT_S
-from agent.cli import exits
-from agent.cli.common.config_file import load_error_hint
-from agent.cli.operate.snapshot_policy import backup_permissions, snapshot_permissions
-from agent.cli.operate.snapshot_volumes import configured_volumes, resolve_volumes
-from agent.cli.ui.terminal import print_error, print_json
+from agent.backups.policy import backup_permissions, snapshot_permissions
+from agent.backups.volumes import configured_volumes, resolve_volumes
 from agent.config.errors import ConfigError
 from agent.config.load import load
 from agent.config.model import Config
 from agent.doctor.collect import PERMISSION
 from agent.doctor.permissions import required_permissions
 from agent.doctor.subscriptions import subscription_permissions
+from agent.terminal import exits
+from agent.terminal.config_file import load_error_hint
+from agent.terminal.output import print_error, print_json
 from recovery_kits.registry import kits
 
 

@@ -10,14 +10,14 @@ from argparse import Namespace
 from pathlib import Path
 
 from agent.api.reports import KitReport, KitView, ParameterView
-from agent.cli import exits
-from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.config.aliases import kit_aliases
 from agent.config.reference import describe_parameter, describe_type, format_default
 from agent.config.toml.durations import format_duration
 from agent.config.toml.reader import parameters_of
 from agent.config.toml.values import did_you_mean, show
 from agent.process.runner import Runner
+from agent.terminal import exits
+from agent.terminal.output import print_error, print_json, print_line
 from recovery_kits.ocf.agents import OcfAgent, installed
 from recovery_kits.ocf.metadata import Metadata, MetadataError, describe
 from recovery_kits.registry import kits

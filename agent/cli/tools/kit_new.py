@@ -8,10 +8,10 @@ from pathlib import Path
 from string import Template
 
 from agent.api.reports import AnswerReport
-from agent.cli import exits
-from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.config.toml.values import show
 from agent.system.text import shell_word
+from agent.terminal import exits
+from agent.terminal.output import print_error, print_json, print_line
 from recovery_kits.registry import kits
 
 TEMPLATES = Path(__file__).with_name("kit_template")

@@ -16,8 +16,6 @@ from argparse import Namespace
 from contextlib import closing
 from pathlib import Path
 
-from agent.cli import exits
-from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.config.errors import ConfigError
 from agent.config.load import load
 from agent.config.local_node import local_node
@@ -27,14 +25,16 @@ from agent.core.effects import StartAction
 from agent.core.enums import Action, Outcome
 from agent.core.events import ActionFinished
 from agent.core.ids import ActionId, NodeId, Tag
-from agent.core.output import join_output
 from agent.core.resources.machine import action_timeout_ms, max_total_ms
+from agent.core.text.output import join_output
 from agent.executor.actions import ActionRunner
+from agent.executor.checks.health_checks import HealthMonitor
+from agent.executor.checks.probe import build_probes
 from agent.executor.factory import KitFactory
-from agent.executor.health_checks import HealthMonitor
-from agent.executor.probe import build_probes
 from agent.system.clock import boottime_ms
 from agent.system.text import one_line, shell_word
+from agent.terminal import exits
+from agent.terminal.output import print_error, print_json, print_line
 from recovery_kits.registry import kits
 
 STATE = Path("/var/lib/kagemusha/state.db")  # Exists once an agent has run on this host.

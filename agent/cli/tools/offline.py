@@ -9,10 +9,10 @@ from argparse import Namespace
 from pathlib import Path
 
 from agent import version
-from agent.cli import exits
 from agent.cli.parser import KEY_FILE
-from agent.cli.ui.terminal import print_error, print_json, print_line
 from agent.system.text import one_line
+from agent.terminal import exits
+from agent.terminal.output import print_error, print_json, print_line
 
 
 def run_agent(options: Namespace) -> int:
@@ -20,7 +20,7 @@ def run_agent(options: Namespace) -> int:
     # Objects created by imports live forever. Freezing them keeps the garbage collector from scanning them,
     # both during startup and later, when a long collection would delay heartbeats.
     gc.disable()
-    from agent.daemon import run  # noqa: PLC0415 (only this subcommand needs the runtime)
+    from agent.daemon.main import run  # noqa: PLC0415 (only this subcommand needs the runtime)
 
     gc.freeze()
     gc.enable()

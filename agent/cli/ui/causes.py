@@ -6,13 +6,13 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from agent.api.analysis.cause_text import cause_sentence, statement_text
-from agent.api.analysis.verdict import advice_text
 from agent.api.reports import Advice, CauseEntry, HierarchyView, StatusReport
 from agent.cli.ui.health import state_name, state_style
-from agent.cli.ui.language import language
-from agent.cli.ui.screen import Cell, Row
+from agent.health.causes.cause_text import cause_sentence, statement_text
+from agent.health.verdict import advice_text
 from agent.i18n import texts
+from agent.terminal.language import language
+from agent.terminal.screen import Cell, Row
 
 # This advice states its own condition, and offers a way out if the entry's advice cannot be followed.
 _LAST_RESORTS = frozenset({"force-quorum", "owner-off", "abandon-operation", "ignore-order"})

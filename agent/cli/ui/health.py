@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from agent.api.analysis.health import DOWN, HEALTHY, problem_sentence
 from agent.api.reports import HealthReport
-from agent.cli.ui.language import language
-from agent.cli.ui.screen import Cell, Row
+from agent.health.health import DOWN, HEALTHY, problem_sentence
 from agent.i18n import texts
+from agent.terminal.language import language
+from agent.terminal.screen import Cell, Row
 
 
 def state_style(state: str) -> str:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 
-from agent.api.analysis.replicas import LONG_STALL_MS
 from agent.api.reports.mirrors import LegDetails, MirrorOnNode, MirrorReport
-from agent.cli.ui.screen import Cell, Grid, Page, Row
 from agent.cli.ui.status import UNKNOWN_STYLE
-from agent.cli.ui.units import format_resync_progress
-from agent.core.durations import format_seconds
+from agent.core.text.durations import format_seconds
+from agent.health.replicas import LONG_STALL_MS
 from agent.system.sizes import format_bytes
+from agent.terminal.screen import Cell, Grid, Page, Row
+from agent.terminal.units import format_resync_progress
 
 STATE_STYLES = {"in-sync": "green", "ok": "green", "copying": "cyan", "": "dim"}
 REPLICATION_CELLS = {  # The replication states in which the source's own state of the leg would mislead.

@@ -6,7 +6,7 @@ from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.api.reports import StatusReport
 from agent.api.reports.evidence import Evidence
-from agent.pools.reports import PoolShown
+from agent.api.reports.pools import PoolShown
 
 NO_COORDINATOR = (
     "no node is coordinating the pool: too few nodes are reachable, or their pool configurations differ"

@@ -6,11 +6,11 @@ import time
 from collections.abc import Collection
 
 from agent.api.reports import StatusReport
-from agent.cli.ui.language import language
-from agent.cli.ui.screen import Cell, Grid, Row
+from agent.api.reports.filesystem_view import FilesystemView
 from agent.i18n import texts
-from agent.system.filesystem_view import FilesystemView
 from agent.system.sizes import format_bytes
+from agent.terminal.language import language
+from agent.terminal.screen import Cell, Grid, Row
 
 
 def space_warnings(report: StatusReport, omit: Collection[str] = ()) -> list[Row]:

@@ -8,15 +8,7 @@ from enum import IntEnum, auto
 
 from msgspec.structs import replace
 
-from agent.api.analysis.goals import ACTION_LABELS
-from agent.api.analysis.health import further_advice
-from agent.api.analysis.lookup import displayed_warnings, is_in_service
-from agent.api.analysis.verdict import (
-    advice_text,
-    recommended_steps,
-    verdict_headline,
-    verdict_sentence,
-)
+from agent.api.lookup import displayed_warnings, is_in_service
 from agent.api.reports import (
     CauseEntry,
     HealthReport,
@@ -28,14 +20,17 @@ from agent.api.reports import (
     StatusReport,
 )
 from agent.api.reports.mirrors import MirrorReport
+from agent.api.reports.pools import PoolShown
 from agent.cli.ui.causes import cause_rows, list_last_resorts, without_explained, without_guesses
 from agent.cli.ui.health import health_rows, state_style
-from agent.cli.ui.language import language
-from agent.cli.ui.screen import Cell, Grid, Page, Row, render_plain
 from agent.cli.ui.space import space_table, space_warnings
-from agent.cli.ui.units import format_resync_progress
+from agent.health.goals import ACTION_LABELS
+from agent.health.health import further_advice
+from agent.health.verdict import advice_text, recommended_steps, verdict_headline, verdict_sentence
 from agent.i18n import texts
-from agent.pools.reports import PoolShown
+from agent.terminal.language import language
+from agent.terminal.screen import Cell, Grid, Page, Row, render_plain
+from agent.terminal.units import format_resync_progress
 
 STATE_STYLES = {"ISP": "green", "ISU": "yellow", "OSU": "dim", "OSF": "bold red"}
 # Styles by the tone of a hierarchy's verdict; other tones are yellow.

@@ -27,7 +27,7 @@ from agent.config.toml.reader import Table, parameters_of, read_key, read_known,
 from agent.config.toml.values import Problems, did_you_mean, show
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Hierarchy
-from agent.pools.model import Mode, PoolSpec
+from agent.plan.pools.model import Mode, PoolSpec
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -27,7 +27,7 @@ from agent.config.toml.host_port import HostPort, parse_host_port
 from agent.config.toml.time_window import parse_hours
 from agent.config.toml.typed import VPC_PATTERN
 from agent.config.toml.values import show
-from agent.pools.drain import REQUEST_TIMEOUT_S, SESSION_TIMEOUT_S, DrainLimits
+from agent.plan.pools.drain import REQUEST_TIMEOUT_S, SESSION_TIMEOUT_S, DrainLimits
 
 _MEMBER = re.compile(r"(\S+)(?: weight ([0-9]{1,3}))?")
 _MAX_WEIGHT = 256  # The limit of HAProxy.

@@ -15,7 +15,7 @@ from agent.config.toml.reader import Table, read, read_key, subtables
 from agent.config.toml.time_window import Hours, parse_hours
 from agent.config.toml.values import Problems, convert, did_you_mean, show
 from agent.core.ids import HierarchyId
-from agent.pools.health import Policy, PolicyMode, Reaction
+from agent.plan.pools.health import Policy, PolicyMode, Reaction
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -7,7 +7,7 @@ import { moment, sentence, t } from "./words.js";
 
 const STATUS_SHAPES = { running: "busy", checking: "busy", verifying: "busy", done: "isp", "needs-attention": "isu", unverified: "isu", failed: "osf", ended: "isu", interrupted: "isu" };
 const STEP_SHAPES = { "already-done": "isp", done: "isp", running: "busy", failed: "osf", interrupted: "isu" };
-const TOPICS = ["erased", "source", "downtime", "standbys", "unreplicated", "check"]; // As in agent/system/run_record.py.
+const TOPICS = ["erased", "source", "downtime", "standbys", "unreplicated", "check"]; // As in agent/api/reports/run_record.py.
 const ALWAYS_SHOWN = ["erased", "source", "downtime"];
 const WARNINGS = ["erased", "downtime"];
 const topicOf = (line) => line.later_topic ?? line.topic;

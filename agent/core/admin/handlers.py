@@ -13,7 +13,6 @@ from dataclasses import dataclass, replace
 from agent.core.admin import restart
 from agent.core.authority.forced_quorum import way_out
 from agent.core.context import NodeContext
-from agent.core.durations import format_wait_ms
 from agent.core.effects import Effect, Kind, Send, Severity, notify
 from agent.core.enums import Fencing, PeerStanding, Phase, Quorum, Reason, ResourceState, Trust
 from agent.core.ids import HierarchyId, Instant, NodeId, RequestId, later
@@ -32,26 +31,22 @@ from agent.core.messages import (
     TrustReplica,
 )
 from agent.core.peer_versions import TOO_OLD
-from agent.core.phrases import message
-from agent.core.policy import (
-    definitions,
-    in_sync_set,
-    maintenance,
-    manual_fence,
-    preconditions,
-    reachability,
-    shared_faults,
-    stop_failure,
-)
-from agent.core.policy.eligibility import ineligibility_reason, ranked_nodes, replica_trust
-from agent.core.policy.failover import clear_failures, record_failure, retry_failed_resources
-from agent.core.policy.move_guards import move_obstacle
-from agent.core.policy.move_rules import Cause, Guard
-from agent.core.policy.placement import UNREPORTED, describe_unreachable
+from agent.core.policy.failures import shared_faults, stop_failure
+from agent.core.policy.failures.failover import clear_failures, record_failure, retry_failed_resources
+from agent.core.policy.moves import reachability
+from agent.core.policy.moves.move_guards import move_obstacle
+from agent.core.policy.moves.move_rules import Cause, Guard
+from agent.core.policy.ownership import definitions, manual_fence, preconditions
+from agent.core.policy.ownership.eligibility import ineligibility_reason, ranked_nodes, replica_trust
+from agent.core.policy.ownership.placement import UNREPORTED, describe_unreachable
+from agent.core.policy.planned import maintenance
 from agent.core.policy.reconcile import start_move
-from agent.core.policy.replica_rules import DESYNC_SUBCOMMANDS
+from agent.core.policy.replicas import in_sync_set
+from agent.core.policy.replicas.replica_rules import DESYNC_SUBCOMMANDS
 from agent.core.resources import manual_stop
 from agent.core.state import Goal, MoveHistory, TrustOverride
+from agent.core.text.durations import format_wait_ms
+from agent.core.text.phrases import message
 
 COMMAND_RETRY_MS = 60_000  # how long a command that cannot be executed immediately is retried
 

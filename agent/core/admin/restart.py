@@ -8,15 +8,16 @@ from agent.core.effects import Effect
 from agent.core.enums import Phase
 from agent.core.ids import Instant, Tag
 from agent.core.messages import Restart
-from agent.core.phrases import message
-from agent.core.policy import manual_fence, stop_failure
-from agent.core.policy.eligibility import ineligibility_reason
-from agent.core.policy.move_guards import move_obstacle
-from agent.core.policy.move_rules import Cause
+from agent.core.policy.failures import stop_failure
+from agent.core.policy.moves.move_guards import move_obstacle
+from agent.core.policy.moves.move_rules import Cause
+from agent.core.policy.ownership import manual_fence
+from agent.core.policy.ownership.eligibility import ineligibility_reason
 from agent.core.policy.reconcile import start_move
 from agent.core.resources import restart
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Activity
+from agent.core.text.phrases import message
 
 
 def rejection(context: NodeContext, command: Restart, at: Instant) -> str:

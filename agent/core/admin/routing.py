@@ -23,9 +23,9 @@ from agent.core.messages import (
     TakeOutOfService,
     TrustReplica,
 )
-from agent.core.phrases import Text, message
 from agent.core.protocol_version import downgrade_message
 from agent.core.state import ForwardedCommand, PendingKitRequest
+from agent.core.text.phrases import Text, message
 
 FORWARD_TIMEOUT_MS = 5_000
 _VERBS: dict[type[Command], str] = {

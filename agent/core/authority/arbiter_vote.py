@@ -28,11 +28,11 @@ from agent.core.authority.membership import is_outdated
 from agent.core.authority.registers import is_newer
 from agent.core.authority.state import ArbiterState
 from agent.core.authority.voter import promise_duration_ms
-from agent.core.deadlines import Deadlines
 from agent.core.effects import AskArbiter
 from agent.core.enums import ArbiterOutcome
 from agent.core.events import ArbiterAnswered
 from agent.core.ids import FOREVER, NEVER, HierarchyId, Instant, NodeId, later
+from agent.core.incremental.deadlines import Deadlines
 from agent.core.messages import ArbiterRecord, Register
 from agent.core.model import Cluster, VoterList
 

@@ -14,13 +14,13 @@ from __future__ import annotations
 from agent.core.authority.election import ARBITER, Election
 from agent.core.authority.registers import after_takeover
 from agent.core.authority.state import Claim, LeaseState, Stage
-from agent.core.batching import window_ms
 from agent.core.blocker import Blocker
 from agent.core.effects import Effect, Kind, Send, Severity
 from agent.core.enums import Fencing, Reason, Trust
 from agent.core.ids import Instant, NodeId, later
+from agent.core.incremental.batching import window_ms
 from agent.core.messages import Register, VoteReply, VoteRequest
-from agent.core.phrases import Phrase, message
+from agent.core.text.phrases import Phrase, message
 
 MAX_DENIALS = 4  # The backoff doubles with each lost campaign, up to this many times.
 # After this many doublings, the backoffs of two nodes differ by more than a slow disk write.

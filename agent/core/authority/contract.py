@@ -16,11 +16,11 @@ from agent.core.effects import Effect, Persist
 from agent.core.enums import Trust
 from agent.core.events import Event
 from agent.core.ids import FOREVER, HierarchyId, Instant, NodeId
-from agent.core.ineligibility import describe
 from agent.core.messages import Register, VoteState
 from agent.core.model import Cluster
-from agent.core.phrases import Phrase, message
 from agent.core.state import OwnershipState
+from agent.core.text.ineligibility import describe
+from agent.core.text.phrases import Phrase, message
 
 
 class AuthorityStatus(Enum):

@@ -20,14 +20,14 @@ from agent.core.authority.lease import Lease
 from agent.core.authority.persistence import StoreTracker
 from agent.core.authority.state import Claim, ElectionState, LeaseState, QuorumState, Stage
 from agent.core.authority.voter import Voter, initial_voter_state, promise_duration_ms
-from agent.core.deadlines import Deadlines
 from agent.core.effects import Effect, Kind, Notify, Persist, Severity, notify
 from agent.core.enums import PeerStanding, Quorum
 from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, later
+from agent.core.incremental.deadlines import Deadlines
 from agent.core.messages import Register, Report, VoteRecord, VoteState
 from agent.core.model import Cluster
-from agent.core.phrases import Phrase
 from agent.core.state import OwnershipState, PeerState
+from agent.core.text.phrases import Phrase
 
 PeerStates = dict[HierarchyId, tuple[Register, VoteState]]
 ARBITER = NodeId("(arbiter)")  # The arbiter's name as a voter. It is not a valid node name.

@@ -23,12 +23,12 @@ from agent.core.authority.election import ARBITER, Election, ElectionContext
 from agent.core.authority.registers import after_release
 from agent.core.authority.state import QuorumState
 from agent.core.enums import PeerStanding, Quorum
-from agent.core.force_command import command_for
 from agent.core.ids import Instant, NodeId, later
 from agent.core.messages import Register
 from agent.core.model import Cluster, VoterList
-from agent.core.phrases import Phrase, message
 from agent.core.state import PeerState
+from agent.core.text.force_command import command_for
+from agent.core.text.phrases import Phrase, message
 
 # A forced change raises each term to this multiple of the voter list's number. No election reaches that term.
 TERMS_PER_VOTER_LIST = 1_000_000

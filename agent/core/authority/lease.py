@@ -11,8 +11,8 @@ Invariants:
 from __future__ import annotations
 
 from agent.core.authority.state import LeaseState
-from agent.core.deadlines import Deadlines
 from agent.core.ids import FOREVER, NEVER, Instant, NodeId, later
+from agent.core.incremental.deadlines import Deadlines
 
 
 class Lease:

@@ -16,15 +16,15 @@ from dataclasses import replace
 from agent.core.authority.contract import AuthorityMode, AuthorityStatus
 from agent.core.authority.persistence import StoreTracker
 from agent.core.authority.registers import after_release, after_takeover, is_newer
-from agent.core.deadlines import Deadlines
 from agent.core.effects import DurableState, Effect, Kind, Severity, notify
 from agent.core.enums import Trust
 from agent.core.events import Event, Persisted, PersistFailed
 from agent.core.ids import HierarchyId, Instant, NodeId
+from agent.core.incremental.deadlines import Deadlines
 from agent.core.messages import Register
 from agent.core.model import Cluster
-from agent.core.phrases import message
 from agent.core.state import OwnershipState, PendingTakeover
+from agent.core.text.phrases import message
 
 
 class LivenessBased(AuthorityMode):

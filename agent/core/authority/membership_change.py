@@ -45,7 +45,7 @@ from agent.core.effects import Effect, Kind, Severity
 from agent.core.enums import PeerStanding
 from agent.core.ids import FOREVER, Instant, NodeId, later
 from agent.core.model import FIRST_VOTERS, Cluster, VoterList
-from agent.core.phrases import message
+from agent.core.text.phrases import message
 
 
 def change_rejection(

@@ -22,7 +22,7 @@ from agent.core.authority.state import Claim, Stage
 from agent.core.effects import Effect, Kind, Severity
 from agent.core.ids import Instant, later
 from agent.core.messages import Register
-from agent.core.phrases import Phrase, message
+from agent.core.text.phrases import Phrase, message
 
 
 def advance(election: Election, claim: Claim, at: Instant) -> list[Effect]:

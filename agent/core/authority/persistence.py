@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from agent.core.deadlines import Deadlines
 from agent.core.effects import DurableState, Effect, Kind, Persist, Severity, notify
 from agent.core.ids import Instant, later
-from agent.core.phrases import Phrase, message
+from agent.core.incremental.deadlines import Deadlines
 from agent.core.state import OwnershipState
+from agent.core.text.phrases import Phrase, message
 
 RETRY_MS = 1_000
 _PLACEHOLDER = DurableState()

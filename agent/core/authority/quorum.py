@@ -24,7 +24,6 @@ from agent.core.authority.registers import after_hold, after_release, inherit_de
 from agent.core.authority.state import Claim, PendingEcho, QuorumState, Stage
 from agent.core.authority.voter import promise_duration_ms
 from agent.core.blocker import Blocker
-from agent.core.deadlines import Deadlines
 from agent.core.effects import DurableState, Effect, Kind, Severity
 from agent.core.enums import Trust
 from agent.core.events import (
@@ -37,10 +36,11 @@ from agent.core.events import (
     ReportHeard,
 )
 from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, later
+from agent.core.incremental.deadlines import Deadlines
 from agent.core.messages import Register, Report, VoteReply, VoteRequest, VoteState
 from agent.core.model import Cluster, VoterList
-from agent.core.phrases import Phrase, message
 from agent.core.state import OwnershipState, PeerState
+from agent.core.text.phrases import Phrase, message
 
 
 class QuorumBased(AuthorityMode):

@@ -23,10 +23,10 @@ from agent.core.authority.election import ARBITER, Election, ElectionContext
 from agent.core.authority.forced_quorum import way_out
 from agent.core.authority.state import RejoinState
 from agent.core.effects import Effect, Kind, Severity, notify
-from agent.core.force_command import command_for
 from agent.core.ids import Instant, NodeId, later
 from agent.core.messages import VoteRecord
-from agent.core.phrases import Phrase, Text, message
+from agent.core.text.force_command import command_for
+from agent.core.text.phrases import Phrase, Text, message
 
 
 def awaited_voters(shared: ElectionContext, elections: Iterable[Election]) -> tuple[NodeId, ...]:

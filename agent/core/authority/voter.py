@@ -20,8 +20,8 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from agent.core.authority.state import VoterState
-from agent.core.deadlines import Deadlines
 from agent.core.ids import Instant, NodeId, later
+from agent.core.incremental.deadlines import Deadlines
 from agent.core.messages import VoteRecord
 
 DRIFT_PERCENT = 1  # The maximum difference between the clock rates of two nodes.

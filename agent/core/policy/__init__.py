@@ -1,1 +1,4 @@
-"""Decides where each hierarchy runs: takeover, placement, switchback, maintenance and replicas."""
+"""Decides where each hierarchy runs.
+
+Start at `reconcile`, which applies the rules of the subpackages to a hierarchy after every event.
+"""

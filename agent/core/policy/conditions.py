@@ -8,9 +8,9 @@ from agent.core import peer_versions
 from agent.core.conditions import Condition
 from agent.core.context import NodeContext
 from agent.core.effects import Kind
-from agent.core.phrases import message
-from agent.core.policy import removal
+from agent.core.policy.planned import removal
 from agent.core.policy.vote_count import arbiter_errors
+from agent.core.text.phrases import message
 
 
 def may_be_clone(context: NodeContext) -> bool:

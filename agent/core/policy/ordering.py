@@ -18,10 +18,11 @@ from agent.core.effects import Effect, Kind, Severity
 from agent.core.enums import PeerStanding, Phase, Reason, ResourceState
 from agent.core.ids import NEVER, HierarchyId, Instant, later
 from agent.core.messages import HierarchyReport
-from agent.core.phrases import message
-from agent.core.policy import adoption, shutdown
+from agent.core.policy import adoption
+from agent.core.policy.planned import shutdown
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Goal, PendingRelease
+from agent.core.text.phrases import message
 
 
 def not_running(context: NodeContext, name: HierarchyId) -> list[HierarchyId]:

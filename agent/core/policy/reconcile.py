@@ -14,29 +14,13 @@ from agent.core.context import NodeContext
 from agent.core.effects import Effect, FenceMyself, Kind, Severity, notify
 from agent.core.enums import OnAuthorityLost, OnShutdown, Phase, Quorum, Reason
 from agent.core.ids import HierarchyId, Instant, NodeId, later
-from agent.core.output import attach_output
-from agent.core.phrases import Text, message
-from agent.core.policy import (
-    adoption,
-    definitions,
-    departure,
-    failover,
-    generations,
-    handover,
-    initial_probes,
-    maintenance,
-    move_backoff,
-    ordering,
-    preconditions,
-    reachability,
-    shutdown,
-    stop_failure,
-    strays,
-    switchback,
-    takeover,
-    tracking,
-)
-from agent.core.policy.eligibility import (
+from agent.core.policy import adoption, initial_probes, ordering, strays
+from agent.core.policy.failures import failover, stop_failure, tracking
+from agent.core.policy.moves import handover, move_backoff, reachability, switchback
+from agent.core.policy.moves.move_guards import is_cleared, move_obstacle
+from agent.core.policy.moves.move_rules import Cause
+from agent.core.policy.ownership import definitions, preconditions, takeover
+from agent.core.policy.ownership.eligibility import (
     active_failure,
     best_successor,
     candidates,
@@ -45,12 +29,14 @@ from agent.core.policy.eligibility import (
     ranked_nodes,
     replica_trust,
 )
-from agent.core.policy.move_guards import is_cleared, move_obstacle
-from agent.core.policy.move_rules import Cause
+from agent.core.policy.planned import departure, maintenance, shutdown
+from agent.core.policy.replicas import generations
 from agent.core.resources import restart
 from agent.core.resources.action_results import escalate_remaining_failures
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Activity, Candidacy, Goal, PendingRelease
+from agent.core.text.output import attach_output
+from agent.core.text.phrases import Text, message
 
 
 def reconcile(context: NodeContext, name: HierarchyId, at: Instant) -> list[Effect]:

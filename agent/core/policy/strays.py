@@ -30,11 +30,11 @@ from agent.core.effects import Effect, Kind, Severity
 from agent.core.enums import RUNS, PeerStanding, Phase, ResourceState
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag, later
 from agent.core.messages import HierarchyReport, ResourceReport
-from agent.core.phrases import Phrase, message
-from agent.core.policy import maintenance
+from agent.core.policy.planned import maintenance
 from agent.core.resources import standby_probes
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import SUSPICIONS, Goal
+from agent.core.text.phrases import Phrase, message
 
 # The probe interval grows with the number of resources, so that a node runs at most two probes per second.
 PROBE_SPACING_MS = 500

@@ -7,8 +7,8 @@ Invariants:
   dependencies are checked and recovered before it, because they may have caused the failure.
 - A resource whose check has failed beyond local recovery is still checked, so that its repair needs no
   restart. A `notify_only` resource is then restarted only by an operator, or with its whole hierarchy.
-- A failed remove leads to a forced remove. If that fails too, `policy.stop_failure` decides whether the node
-  self-fences. A cancelled remove has not failed, and is repeated.
+- A failed remove leads to a forced remove. If that fails too, `policy.failures.stop_failure` decides whether
+  the node self-fences. A cancelled remove has not failed, and is repeated.
 - A check result or a failure that was obtained with parameters that are no longer active is ignored.
 - A fault that is the same on every node causes no failover.
 - The repair of an external setting that has drifted does not count towards the limit of local recoveries.
@@ -23,8 +23,6 @@ from agent.core.enums import REMOVALS, Action, Fault, Outcome
 from agent.core.events import ActionFinished
 from agent.core.ids import Instant, Tag, later
 from agent.core.model import Resource
-from agent.core.output import attach_output, with_output
-from agent.core.phrases import message
 from agent.core.resources import restart, standby_probes
 from agent.core.resources.machine import REASSERT_AFTER_MS, HierarchyMachine
 from agent.core.state import (
@@ -36,6 +34,8 @@ from agent.core.state import (
     RunningAction,
     UnrecoveredFailure,
 )
+from agent.core.text.output import attach_output, with_output
+from agent.core.text.phrases import message
 
 # Backoff between retries of an action with an unknown result. A service may be waiting only for an API, so
 # the retry must come within five seconds of the API's return. An attempt makes only a few calls, which even a

@@ -5,7 +5,7 @@ sets the goal UP.
 
 Invariants:
 - A resource is restored only when all its dependencies are in service. While the hierarchy is degraded
-  (`policy.shared_faults`), a dependency that responds with errors counts as in service.
+  (`policy.failures.shared_faults`), a dependency that responds with errors counts as in service.
 - No restore, recovery or reassert starts while a required fencing is outstanding, whatever has requested it.
   Checks and removals continue.
 - A resource is removed only when all resources that depend on it are known to be out of service.
@@ -21,13 +21,12 @@ import zlib
 from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import chain
 
-from agent.core.deadlines import Deadlines
 from agent.core.effects import CancelAction, CheckGate, Effect, Kind, Notify, Severity, StartAction, notify
 from agent.core.enums import REMOVALS, Action, Outcome, Phase, Reason
 from agent.core.ids import FOREVER, NEVER, ActionId, HierarchyId, Instant, Tag, later
+from agent.core.incremental.deadlines import Deadlines
 from agent.core.messages import ResourceReport
 from agent.core.model import Hierarchy, Limits, Resource
-from agent.core.phrases import Text, message
 from agent.core.resources.reports import ResourceReports
 from agent.core.state import (
     STRAY_FINDINGS,
@@ -38,6 +37,7 @@ from agent.core.state import (
     ResourceRecord,
     RunningAction,
 )
+from agent.core.text.phrases import Text, message
 
 CHECK_SLOTS = 32  # the number of slots in a check interval; each resource is checked in one of them
 REASSERT_AFTER_MS = (1_000, 5_000, 30_000)  # a former owner's last API call may take effect this late
@@ -353,7 +353,7 @@ class HierarchyMachine:
         return effects
 
     def _start_unless_delayed(self, spec: Resource, action: Action, at: Instant) -> list[Effect]:
-        """Start a restore or recovery, unless fencing, `policy.definitions` or `policy.strays` delays it."""
+        """Start a restore or recovery, unless fencing, a superseded definition or a stray delays it."""
         if self._defer_for_fencing():
             return []
         if self.state.known_definition is not None and self.state.known_definition.uncommitted:

@@ -17,10 +17,10 @@ from dataclasses import replace
 from agent.core.effects import Kind, Notify, Severity
 from agent.core.ids import Instant, NodeId, Tag
 from agent.core.messages import RestartReport, shorten_reason
-from agent.core.output import attach_output
-from agent.core.phrases import message
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Activity, Goal, HierarchyState
+from agent.core.text.output import attach_output
+from agent.core.text.phrases import message
 
 
 def affected_tags(machine: HierarchyMachine, tag: Tag | None) -> list[Tag]:

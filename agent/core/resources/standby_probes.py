@@ -29,15 +29,15 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from agent.core.deadlines import Deadlines
 from agent.core.effects import CancelAction, CheckGate, Effect, Kind, Severity
 from agent.core.enums import Action, Outcome
 from agent.core.events import ActionFinished
 from agent.core.ids import FOREVER, ActionId, Instant, Tag, later
+from agent.core.incremental.deadlines import Deadlines
 from agent.core.model import Resource
-from agent.core.phrases import message
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import STRAY_FINDINGS, Goal, ProbeFinding, ResourceRecord, RunningAction
+from agent.core.text.phrases import message
 
 
 def start_due_probes(

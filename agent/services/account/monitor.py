@@ -19,11 +19,11 @@ from agent.aws.rate_limit import TokenBucket
 from agent.aws.session import omitting_dry_runs
 from agent.core.effects import Kind
 from agent.core.ids import HierarchyId, Tag
-from agent.core.phrases import message
+from agent.core.text.phrases import message
 from agent.doctor.collect import describe_own_groups
 from agent.doctor.contract import FactUnavailableError
 from agent.doctor.networks import find_blocked_flows
-from agent.executor.preflight import provider_of
+from agent.executor.starts.preflight import provider_of
 from agent.runtime.context import ServiceContext
 from agent.services.account.budget import BUDGET, DENIAL_REMEDIES, BudgetedSession
 from recovery_kits.aws.account_kit import AccountKit

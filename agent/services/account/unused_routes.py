@@ -23,12 +23,12 @@ from agent.aws import AwsError, AwsSession
 from agent.config.model import Config
 from agent.core.effects import Kind, Severity
 from agent.core.ids import NodeId
-from agent.core.phrases import message
+from agent.core.text.phrases import message
+from agent.guided.hosts import removal
 from agent.runtime.context import ServiceContext
-from agent.services.hosts import removal
+from agent.storage.document_file import DocumentFile
+from agent.storage.stores import StoreKind
 from agent.system.blocking import DiskRunner
-from agent.system.document_file import DocumentFile
-from agent.system.stores import StoreKind
 from recovery_kits.contract import ALWAYS
 from recovery_kits.registry import kits
 from recovery_kits.route import RouteParameters

@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from agent.config.schema.balancer_pools import Pool
-from agent.system.pem import converted_pem
+from agent.system.files.pem import converted_pem
 
 
 def convert_authorities(pool: Pool, directory: Path) -> tuple[Pool, dict[Path, bytes]]:

@@ -16,8 +16,9 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
-from agent.system import syscalls, user_paths
-from agent.system.pem import normalize_pem, parse_certificates
+from agent.system import syscalls
+from agent.system.files import user_paths
+from agent.system.files.pem import normalize_pem, parse_certificates
 
 EXTRA_SUFFIXES = (".issuer", ".ocsp", ".sctl")  # Files that HAProxy loads together with a certificate.
 KEY_SUFFIX = ".key"

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from pathlib import Path
 
-from agent.system.atomic_file import replace_file
+from agent.system.files.atomic_file import replace_file
 from recovery_kits.contract import Finding, PoolEvent
 from recovery_kits.haproxy.certificates.pem import (
     EXTRA_SUFFIXES,

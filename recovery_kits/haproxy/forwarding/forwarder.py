@@ -21,11 +21,11 @@ from socket import IPPROTO_TCP
 
 import msgspec
 
-from agent.system.atomic_file import replace_file
-from agent.system.documents import read_document
+from agent.storage.documents import read_document
+from agent.storage.stores import StoreKind
+from agent.system.files.atomic_file import replace_file
 from agent.system.package_hints import install_hint
-from agent.system.programs import find_program
-from agent.system.stores import StoreKind
+from agent.system.processes.programs import find_program
 from recovery_kits.contract import Finding, Tools
 from recovery_kits.haproxy.forwarding import conntrack
 from recovery_kits.haproxy.forwarding.buckets import Target, Targets

@@ -10,7 +10,7 @@ from ipaddress import ip_address
 
 from agent.config.schema.balancer_pools import Pool
 from agent.config.toml.host_port import HostPort
-from agent.pools.gateways import TUNNEL_PORT
+from agent.plan.pools.gateways import TUNNEL_PORT
 from recovery_kits.contract import Finding, Tools
 from recovery_kits.haproxy.forwarding.firewall import missing_rule_findings
 from recovery_kits.linux.ruleset import Packet

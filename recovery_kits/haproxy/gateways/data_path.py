@@ -10,9 +10,9 @@ from collections.abc import Mapping, Sequence
 from ipaddress import ip_address
 
 from agent.config.toml.host_port import HostPort
-from agent.pools.gateways import DOWN, SERVING, GatewayView
+from agent.plan.pools.gateways import DOWN, SERVING, GatewayView
 from agent.system.package_hints import install_hint
-from agent.system.programs import find_program
+from agent.system.processes.programs import find_program
 from recovery_kits.contract import CommandFailed, Finding, Tools
 from recovery_kits.haproxy.forwarding.buckets import Target
 from recovery_kits.haproxy.forwarding.direct import DirectRouting

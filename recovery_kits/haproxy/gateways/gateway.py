@@ -22,8 +22,8 @@ from typing import Any
 
 import msgspec
 
-from agent.pools.drain import Traffic
-from agent.pools.gateways import DOWN, DRAINING, EXCLUDED, ClusterFacts, GatewayStatus, GatewayView
+from agent.plan.pools.drain import Traffic
+from agent.plan.pools.gateways import DOWN, DRAINING, EXCLUDED, ClusterFacts, GatewayStatus, GatewayView
 from recovery_kits.contract import CommandFailed, Finding, KitError, Tools
 from recovery_kits.haproxy.forwarding.forwarder import release_timeout
 from recovery_kits.haproxy.gateways.data_path import DataPath, delete_data_path

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from agent.config.toml.host_port import HostPort
-from agent.pools.gateways import TUNNEL_PORT
+from agent.plan.pools.gateways import TUNNEL_PORT
 from recovery_kits.haproxy.forwarding.nftables import render_chain, render_set
 from recovery_kits.haproxy.gateways.tunnel import Tunnel
 

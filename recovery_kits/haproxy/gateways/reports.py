@@ -6,8 +6,8 @@ import time
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from agent.pools.drain import Traffic
-from agent.pools.gateways import BackendTraffic, GatewayStatus, PoolStatus
+from agent.plan.pools.drain import Traffic
+from agent.plan.pools.gateways import BackendTraffic, GatewayStatus, PoolStatus
 from recovery_kits.haproxy.watch import PoolMonitor
 
 REPORT_TTL_S = 4.0

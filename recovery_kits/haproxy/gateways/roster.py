@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from agent.pools.gateways import (
+from agent.plan.pools.gateways import (
     DOWN,
     DRAINING,
     EXCLUDED,

@@ -18,7 +18,7 @@ from pathlib import Path
 import msgspec
 
 from agent.decoding import decode_json
-from agent.pools.gateways import TUNNEL_PORT
+from agent.plan.pools.gateways import TUNNEL_PORT
 from recovery_kits.contract import CommandFailed, Tools
 from recovery_kits.haproxy.proxy import scratch_directory
 from recovery_kits.sdk.output import read_output

@@ -22,9 +22,9 @@ import msgspec
 
 from agent.config.schema.balancer_pools import Pool, PoolMember
 from agent.config.toml.host_port import HostPort
-from agent.system.atomic_file import replace_file
-from agent.system.documents import read_document
-from agent.system.stores import StoreKind
+from agent.storage.documents import read_document
+from agent.storage.stores import StoreKind
+from agent.system.files.atomic_file import replace_file
 from agent.system.threads import start_background_thread
 from recovery_kits.contract import Finding
 

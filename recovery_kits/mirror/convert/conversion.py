@@ -23,7 +23,7 @@ from pathlib import Path
 
 from agent.system.blocking import BlockingRunner
 from agent.system.package_hints import install_hint
-from agent.system.programs import find_program
+from agent.system.processes.programs import find_program
 from recovery_kits.contract import CommandFailed, Tools
 from recovery_kits.mirror.convert import disk_writes
 from recovery_kits.mirror.convert.filesystems import Filesystem, UnsupportedFilesystemError, parse_filesystem

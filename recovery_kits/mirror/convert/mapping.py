@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from agent.system.atomic_file import replace_file
 from agent.system.blocking import BlockingRunner
+from agent.system.files.atomic_file import replace_file
 from agent.system.package_hints import install_hint
 from recovery_kits.contract import Run
 from recovery_kits.mirror.convert import disk_writes

@@ -10,7 +10,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from agent.system.memory import protect_from_memory_pressure
+from agent.system.processes.memory import protect_from_memory_pressure
 from recovery_kits.mirror.fine import mapper, table
 from recovery_kits.mirror.server.identity import set_process_name
 

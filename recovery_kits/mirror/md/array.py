@@ -29,8 +29,8 @@ from dataclasses import replace
 from pathlib import Path
 from uuid import UUID, uuid5
 
-from agent.system import file_labels
 from agent.system.blocking import BlockingRunner, QueueingRunner
+from agent.system.files import file_labels
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.linux.kernel import explained_by_kernel
 from recovery_kits.mirror.md.bitmap import HEADER_BYTES, Bitmap, with_events

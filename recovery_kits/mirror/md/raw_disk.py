@@ -8,7 +8,7 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from agent.system.active_spawns import wait_for_active_spawns
+from agent.system.processes.active_spawns import wait_for_active_spawns
 
 
 class RawDisk:

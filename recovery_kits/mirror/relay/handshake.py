@@ -11,7 +11,7 @@ import json
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from agent.system.memory import disable_core_dumps
+from agent.system.processes.memory import disable_core_dumps
 from recovery_kits.mirror.nbd.negotiation import ExportInfo
 from recovery_kits.mirror.nbd.protocol import Flag, NbdError
 

@@ -12,7 +12,7 @@ import socket
 import syslog
 from pathlib import Path
 
-from agent.system.memory import protect_from_memory_pressure
+from agent.system.processes.memory import protect_from_memory_pressure
 from recovery_kits.mirror.nbd.negotiation import ExportInfo
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.nbd.wire import Wire

@@ -15,7 +15,8 @@ import signal
 from contextlib import suppress
 from pathlib import Path
 
-from agent.system import procfs, syscalls
+from agent.system import syscalls
+from agent.system.processes import procfs
 
 
 def kill_relays(directory: Path) -> None:

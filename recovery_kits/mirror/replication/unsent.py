@@ -25,8 +25,8 @@ from pathlib import Path
 from typing import Any
 from uuid import UUID
 
-from agent.system.atomic_file import replace_file
 from agent.system.blocking import BlockingRunner
+from agent.system.files.atomic_file import replace_file
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.operator_settings import NewerFormatError, parse_state_file
 from recovery_kits.mirror.relay.backlog import LagReport, is_record_locked, read_marked_regions

@@ -25,7 +25,7 @@ import ssl
 import syslog
 from pathlib import Path
 
-from agent.system.memory import disable_core_dumps, protect_from_memory_pressure
+from agent.system.processes.memory import disable_core_dumps, protect_from_memory_pressure
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.nbd.wire import Wire
 from recovery_kits.mirror.server import connection, expiry, identity

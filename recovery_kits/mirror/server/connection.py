@@ -15,8 +15,8 @@ import syslog
 from contextlib import suppress
 from pathlib import Path
 
-from agent.system.atomic_file import replace_file
-from agent.system.memory import protect_from_memory_pressure
+from agent.system.files.atomic_file import replace_file
+from agent.system.processes.memory import protect_from_memory_pressure
 from recovery_kits.mirror.nbd.protocol import Flag
 from recovery_kits.mirror.server import handshake, identity
 from recovery_kits.mirror.server.direct_disk import DirectDisk

@@ -19,7 +19,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from agent.system.atomic_file import replace_file
+from agent.system.files.atomic_file import replace_file
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.linux.processes import PYTHON_FLAGS
 from recovery_kits.mirror.nbd.protocol import NbdError

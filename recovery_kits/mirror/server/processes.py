@@ -24,7 +24,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from agent.system import procfs, syscalls
+from agent.system import syscalls
+from agent.system.processes import procfs
 from recovery_kits.linux.processes import PYTHON_FLAGS, user_of
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.server.identity import CONNECTION_NAME, LISTENER_NAME, recorded_client

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import pytest
 
-from agent.api.analysis.availability import availability
 from agent.api.reports import AvailabilityView, EventView, ResourceView
+from agent.health.history.availability import availability
 
 A, B = "db-01", "db-02"
 RESOURCES = [

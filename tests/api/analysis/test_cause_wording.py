@@ -5,14 +5,13 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from agent.api.analysis.cause_text import cause_sentence, statement_text
-from agent.api.analysis.verdict import advice_text
-from agent.api.reports import Advice, ResourceOnNode, StatusReport
+from agent.api.reports import Advice, ResourceOnNode, StatusReport, causes
 from agent.api.reports.evidence import Evidence
+from agent.api.reports.filesystem_view import FilesystemView
 from agent.cli.ui.status import MAX_WORDS
+from agent.health.causes.cause_text import cause_sentence, statement_text
+from agent.health.verdict import advice_text
 from agent.i18n import LANGUAGES
-from agent.system import causes
-from agent.system.filesystem_view import FilesystemView
 from tests.api.analysis.test_causes import (
     CASES,
     DATABASE,

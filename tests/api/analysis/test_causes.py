@@ -10,9 +10,6 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from agent.api.analysis.cause_text import cause_sentence, statement_text
-from agent.api.analysis.health import with_health
-from agent.api.analysis.verdict import advice_text
 from agent.api.reports import (
     ArbiterView,
     CauseEntry,
@@ -24,16 +21,19 @@ from agent.api.reports import (
     SharedFaultView,
     StatusReport,
     WaitView,
+    aws_access,
 )
+from agent.api.reports.aws_access import AccessFailure
+from agent.api.reports.causes import Cause, UntriedSettings
+from agent.api.reports.condition_view import ConditionView
 from agent.api.reports.evidence import Evidence
-from agent.cli.ui.screen import render_plain
+from agent.api.reports.filesystem_view import FilesystemView
 from agent.cli.ui.status import MAX_WORDS, status_page
+from agent.health.causes.cause_text import cause_sentence, statement_text
+from agent.health.health import with_health
+from agent.health.verdict import advice_text
 from agent.i18n import LANGUAGES, texts
-from agent.system import aws_access
-from agent.system.aws_access import AccessFailure
-from agent.system.causes import Cause, UntriedSettings
-from agent.system.condition_view import ConditionView
-from agent.system.filesystem_view import FilesystemView
+from agent.terminal.screen import render_plain
 from tests.api.analysis.test_health import BALANCED, UNGUARDED, backends
 from tests.api.analysis.test_health import CASES as HEALTH_CASES
 from tests.api.example_reports import TAGS, hierarchy, resources, status

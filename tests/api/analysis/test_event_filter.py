@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from agent.api.analysis.event_filter import HistoryQuery, merge_events
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError, NotOffered
+from agent.api.event_filter import HistoryQuery, merge_events
 from agent.api.reports import EventView
 from tests.api.example_reports import event
 from tests.api.fake_agent import FakeAgent

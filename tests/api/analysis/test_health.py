@@ -8,7 +8,6 @@ from typing import Any, NamedTuple
 import pytest
 from msgspec.structs import replace
 
-from agent.api.analysis.health import further_advice, problem_sentence, with_health
 from agent.api.reports import (
     ArbiterView,
     ClientPathView,
@@ -19,16 +18,17 @@ from agent.api.reports import (
     TaskView,
 )
 from agent.api.reports.balancers import PoolDetails, PoolMemberView, PoolReport
+from agent.api.reports.condition_view import ConditionView
 from agent.api.reports.evidence import Evidence
 from agent.api.reports.mirrors import LegDetails, MirrorDetails, MirrorOnNode, MirrorReport
+from agent.api.reports.pools import InstanceView, PolicyStatus, PoolShown
 from agent.core.conditions import Condition
 from agent.core.effects import Kind
-from agent.core.phrases import message
+from agent.core.text.phrases import message
+from agent.health.health import further_advice, problem_sentence, with_health
 from agent.i18n import LANGUAGES, in_english, texts
-from agent.pools.maintenance import PoolMaintenance
-from agent.pools.reports import InstanceView, PolicyStatus, PoolShown
-from agent.system.condition_view import ConditionView
-from agent.system.conditions import condition_view
+from agent.notify.conditions import condition_view
+from agent.plan.pools.maintenance import PoolMaintenance
 from tests.api.example_reports import hierarchy, path, peer, resources, status
 from tests.api.pool_reports import with_balancer
 from tests.api.verdict_cases import CASES as VERDICT_CASES

@@ -11,16 +11,16 @@ import msgspec
 import pytest
 from msgspec import structs
 
-from agent.api.analysis.prometheus import METRICS, PREFIX
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.api.reports import ArbiterView, Counters, StatusReport, TaskView
+from agent.api.reports.backup_view import Backup
+from agent.api.reports.condition_view import ConditionView
+from agent.api.reports.filesystem_view import FilesystemView
 from agent.api.reports.mirrors import LEG_STATES
-from agent.api.routes import evidence
-from agent.pools.reports import InstanceView, MonitoringStatus, PolicyStatus, PoolShown
-from agent.system.backup_view import Backup
-from agent.system.condition_view import ConditionView
-from agent.system.filesystem_view import FilesystemView
+from agent.api.reports.pools import InstanceView, MonitoringStatus, PolicyStatus, PoolShown
+from agent.server.backend import evidence
+from agent.server.prometheus import METRICS, PREFIX
 from tests.api import pool_reports
 from tests.api.example_reports import path, peer
 from tests.api.exposition import Family, parse_exposition

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from agent.api.analysis.service_state import (
+from agent.api.reports import MoveView, ResourceView
+from agent.health.service_state import (
     INTERRUPTED,
     SERVING,
     UNKNOWN,
@@ -13,7 +14,6 @@ from agent.api.analysis.service_state import (
     is_planned,
     service_state,
 )
-from agent.api.reports import MoveView, ResourceView
 from tests.api.verdict_cases import CASES
 
 

@@ -6,9 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from agent.api.reports import ResourceOnNode, StatusReport
+from agent.api.reports.causes import Cause
 from agent.api.reports.evidence import Evidence
 from agent.i18n import LANGUAGES
-from agent.system.causes import Cause
 from tests.api.analysis.test_cause_wording import advice_of, with_states
 from tests.api.analysis.test_causes import (
     DATABASE,

@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from agent.api.analysis.timeline import Releases, build_all_timelines, timelines, with_stop_steps
 from agent.api.reports import EventView, TimelineReport, TimelineStep
+from agent.health.history.timeline import Releases, build_all_timelines, timelines, with_stop_steps
 from tests.api import example_reports
 
 

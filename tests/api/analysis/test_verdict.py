@@ -9,15 +9,15 @@ from pathlib import Path
 import pytest
 from msgspec import json, structs
 
-from agent.api.analysis.health import further_advice, problem_sentence, with_health
-from agent.api.analysis.verdict import NO_MAJORITY_REASONS, compute_verdict, verdict_sentence, with_verdicts
+from agent.api.guest_view import filter_report
 from agent.api.reports import Saying
 from agent.api.reports.evidence import Evidence
 from agent.core.enums import Reason
-from agent.core.phrases import message
-from agent.core.policy.takeover import REPORTED_BLOCKERS
+from agent.core.policy.ownership.takeover import REPORTED_BLOCKERS
+from agent.core.text.phrases import message
+from agent.health.health import further_advice, problem_sentence, with_health
+from agent.health.verdict import NO_MAJORITY_REASONS, compute_verdict, verdict_sentence, with_verdicts
 from agent.i18n import LANGUAGES, texts
-from agent.system.guest_view import filter_report
 from tests.api.analysis.test_cause_wording import list_further_advice
 from tests.api.analysis.test_causes import list_all_entries
 from tests.api.analysis.test_health import CASES as HEALTH_CASES

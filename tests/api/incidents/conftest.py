@@ -11,11 +11,11 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from agent.api.incidents import reporter
-from agent.api.views.facade import Facade
 from agent.core.protocol_version import OLDEST_SUPPORTED_VERSION
+from agent.health.incidents import reporter
 from agent.notify import notifier
 from agent.notify.incident import Announcement
+from agent.server.views.facade import Facade
 from agent.storage.notice_log import encode_notice
 from tests.api.incidents.test_incidents import Pager
 from tests.released.checkout import PREVIOUS_RELEASE, ROOT, release_environment

@@ -9,14 +9,14 @@ from ipaddress import ip_address
 import msgspec
 import pytest
 
-from agent.api.analysis.service_state import health_during_restart
 from agent.api.reports import StatusReport
 from agent.config.toml.host_port import HostPort
-from agent.executor.probe import Probe
+from agent.executor.checks.probe import Probe
+from agent.health.service_state import health_during_restart
+from agent.moves.client_paths import monitor
+from agent.moves.client_paths.targets import Target
 from agent.notify import notifier
 from agent.runtime import machine_identity
-from agent.runtime.client_paths import monitor
-from agent.runtime.client_paths.targets import Target
 from agent.runtime.gauges import node_metrics
 from recovery_kits.contract import Check
 from recovery_kits.filesystem import FilesystemKit

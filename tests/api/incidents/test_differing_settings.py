@@ -7,11 +7,11 @@ from dataclasses import replace
 
 import pytest
 
+from agent.api.reports.readiness_checks import CheckId
 from agent.core.effects import Kind
-from agent.core.phrases import message
-from agent.executor.check_runner import own_finding
-from agent.runtime.comparison.differences import DifferenceFinder
-from agent.system.readiness_checks import CheckId
+from agent.core.text.phrases import message
+from agent.executor.checks.check_runner import own_finding
+from agent.readiness.comparison.differences import DifferenceFinder
 from tests.api.incidents.test_incidents import run
 
 pytestmark = pytest.mark.slow

@@ -7,7 +7,7 @@ import ssl
 
 import pytest
 
-from agent.executor.probe import Probe
+from agent.executor.checks.probe import Probe
 from agent.i18n import texts
 from recovery_kits.contract import Check
 from tests.api.incidents.test_incidents import PAGER, kage, run

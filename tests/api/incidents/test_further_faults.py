@@ -7,11 +7,11 @@ from contextlib import ExitStack
 
 import pytest
 
-from agent.api.incidents import tracker
+from agent.api.reports.operation_record import OperationRecord
 from agent.core.effects import Kind
-from agent.core.phrases import message
-from agent.system.operation_lock import Holder, hold_lock
-from agent.system.operation_record import OperationRecord
+from agent.core.text.phrases import message
+from agent.health.incidents import tracker
+from agent.moves.operations.operation_lock import Holder, hold_lock
 from recovery_kits.contract import Finding
 from tests.api.incidents.test_incidents import PAGER, QUIET_S, apply, break_everywhere, kage, run
 from tests.api.incidents.test_moves_and_replicas import Mirror, fail_switchover

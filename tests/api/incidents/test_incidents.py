@@ -9,17 +9,17 @@ from collections.abc import Awaitable, Callable
 import pytest
 from msgspec.structs import replace
 
-from agent.api.incidents import tracker
 from agent.api.reports import StatusReport
 from agent.api.reports.status import ClientPathView
-from agent.api.views.facade import Facade
 from agent.core.effects import Kind
-from agent.core.phrases import message
+from agent.core.text.phrases import message
+from agent.health.incidents import tracker
 from agent.notify import notifier
 from agent.notify.contract import NotSentError
 from agent.notify.message import NoticeMessage
-from agent.runtime.service_records import ServiceRecords
-from agent.system.stores import StoreKind
+from agent.readiness.service_records import ServiceRecords
+from agent.server.views.facade import Facade
+from agent.storage.stores import StoreKind
 from recovery_kits.contract import Unanswered
 from tests.stores.slow_reads import SlowReads
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, resource_toml, simulate

@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from agent.api.analysis.health import with_health
-from agent.api.incidents.observations import State, observe
 from agent.api.reports.evidence import Evidence
 from agent.core.conditions import Condition
 from agent.core.effects import Kind
+from agent.health.health import with_health
+from agent.health.incidents.observations import State, observe
+from agent.notify.conditions import condition_view
 from agent.notify.incident import Subject, Topic
-from agent.system.conditions import condition_view
 from tests.api.analysis.test_health import BALANCED, CASES, backends
 from tests.api.example_reports import status
 from tests.api.verdict_cases import with_withheld_unit

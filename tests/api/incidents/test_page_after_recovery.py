@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from agent.api.incidents.tracker import DIAGNOSIS_WAIT_S, RECOVERY_WAIT_S
-from agent.executor.probe import Probe, Symptom
+from agent.executor.checks.probe import Probe, Symptom
+from agent.health.incidents.tracker import DIAGNOSIS_WAIT_S, RECOVERY_WAIT_S
 from recovery_kits.contract import Check
 from tests.api.incidents.test_client_view import answers  # noqa: F401 (a fixture)
 from tests.api.incidents.test_incidents import run

@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
-from agent.api.incidents import sentences
-from agent.api.incidents.tracker import DIAGNOSIS_WAIT_S
-from agent.core.phrases import message
+from agent.core.text.phrases import message
+from agent.health.diagnosis.investigation import Investigator
+from agent.health.incidents import sentences
+from agent.health.incidents.tracker import DIAGNOSIS_WAIT_S
 from agent.i18n import in_english, texts
-from agent.services.diagnosis.investigation import Investigator
 from tests.api.incidents.test_incidents import FAILOVER, PAGER, run
 from tests.services.diagnosis.test_diagnosis_cluster import (
     DATA,

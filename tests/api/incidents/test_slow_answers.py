@@ -8,8 +8,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from agent.executor.probe import Probe
-from agent.runtime.client_paths import probes
+from agent.executor.checks.probe import Probe
+from agent.moves.client_paths import probes
 from recovery_kits.contract import Check
 from tests.api.incidents.test_incidents import kage, run
 from tests.support.virtual_cluster import cluster_toml, resource_toml

@@ -6,7 +6,7 @@ import asyncio
 
 from msgspec.structs import replace
 
-from agent.system.condition_view import ConditionView
+from agent.api.reports.condition_view import ConditionView
 from tests.api.fake_agent import FakeAgent
 from tests.support.waiting import on_loop
 

@@ -11,9 +11,9 @@ import pytest
 
 from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport, StatusReport
-from agent.api.routes import kit_queries
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit, TrustReplica
+from agent.server.backend import kit_queries
 from tests.api.fake_agent import FakeAgent
 from tests.api.http_requests import api_request
 from tests.api.mirror_reports import (

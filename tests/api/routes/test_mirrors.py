@@ -14,8 +14,8 @@ from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.api.reports import AnswerReport, StatusReport
 from agent.api.reports.mirrors import LegDetails, MirrorReport
-from agent.api.routes import kit_queries
 from agent.core.ids import HierarchyId
+from agent.server.backend import kit_queries
 from tests.api.example_reports import peer
 from tests.api.fake_agent import FakeAgent
 from tests.api.mirror_reports import (

@@ -15,9 +15,9 @@ from msgspec.structs import replace
 
 from agent.api.client import AgentClient
 from agent.api.reports.mirrors import MirrorReport
-from agent.api.server import serve
 from agent.cli.main import main
-from agent.runtime.agent import Agent
+from agent.daemon.agent import Agent
+from agent.server.main import serve
 from recovery_kits.contract import Check
 from recovery_kits.generic import GenericKit
 from tests.api.exposition import parse_exposition

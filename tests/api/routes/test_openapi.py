@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.api.server import serve_console
 from agent.api.transport import tokens
+from agent.server.main import serve_console
 from tests.api.example_reports import event
 from tests.api.fake_agent import FakeAgent, server_thread, wait_until_listening
 from tests.api.routes.schema_checks import api_request, matches_schema

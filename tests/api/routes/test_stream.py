@@ -15,10 +15,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from agent.api.analysis.health import with_health
 from agent.api.reports import StatusReport
 from agent.api.reports.evidence import Evidence
-from agent.api.routes import stream
+from agent.health.health import with_health
+from agent.server.routes import stream
 from tests.api.example_reports import event, hierarchy, resources, status
 from tests.api.fake_agent import FakeAgent, served
 from tests.api.mirror_reports import kit_details

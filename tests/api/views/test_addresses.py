@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.api.views.cluster import service_addresses
+from agent.server.views.cluster import service_addresses
 from tests.support.in_process_agent import read_config
 from tests.support.small_cluster import SCRIPT, cluster_toml
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from agent.api.views.quorum import is_hold_committed
 from agent.core.enums import Quorum
+from agent.server.views.quorum import is_hold_committed
 from tests.core.reference import GROUPWARE, A, B, running, take_out_of_service
 
 

@@ -8,7 +8,7 @@ import msgspec
 from hypothesis import given, settings
 
 from agent.api.reports import DrillReport
-from agent.api.views.drills import drill_chart
+from agent.server.views.drills import drill_chart
 from tests.api.request_strategies import schema_values
 from tests.api.views.drill_reports import drill_report
 

@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
-from agent.api.analysis.event_filter import HistoryQuery
+from agent.api.event_filter import HistoryQuery
 from agent.api.reports import NodeView, PlanWanted, StatusReport, WaitView
 from agent.cli.main import main
 from agent.core.events import PersistFailed
 from agent.core.messages import TakeOutOfService
-from agent.daemon import build_backend
+from agent.daemon.composition import build_backend
 from agent.system.clock import boottime_ms
 from tests.support.in_process_agent import (
     NAME,

@@ -13,17 +13,8 @@ from unittest.mock import Mock
 import pytest
 from msgspec import structs
 
-from agent.api.analysis.quorum_loss import count_voters, force_command
 from agent.api.reports import ArbiterView, AuthorityView, VoteView, WaitView
 from agent.api.reports.status import QuorumView
-from agent.api.views.quorum import (
-    arbiter_view,
-    authority_view,
-    describe_votes,
-    forecast_change,
-    takeover_quorum_problem,
-    wait_view,
-)
 from agent.arbiters.cluster_identity import ClusterFingerprint, NameCollision, cluster_fingerprint
 from agent.core.authority.election import ARBITER
 from agent.core.effects import DurableState, Kind, Notice, Severity
@@ -33,10 +24,20 @@ from agent.core.messages import ArbiterRecord, Confirm, Register
 from agent.core.model import Confirmation, VoterList
 from agent.core.node import Node
 from agent.core.policy.vote_count import OUTDATED_VOTER_LIST, count_votes
-from agent.daemon import build_backend, build_reloader, build_services
+from agent.daemon.agent import Agent
+from agent.daemon.composition import build_backend, build_services
+from agent.daemon.main import build_reloader
+from agent.health.quorum_loss import count_voters, force_command
 from agent.i18n import in_english
-from agent.runtime.agent import Agent
-from agent.runtime.readiness import NO_ARBITER
+from agent.readiness.checker import NO_ARBITER
+from agent.server.views.quorum import (
+    arbiter_view,
+    authority_view,
+    describe_votes,
+    forecast_change,
+    takeover_quorum_problem,
+    wait_view,
+)
 from agent.system.clock import boottime_ms
 from tests.api.example_reports import peer, status
 from tests.core.reference import GROUPWARE, A, B, C, cluster, groupware, running

@@ -9,12 +9,19 @@ from pathlib import Path
 import pytest
 
 from agent.api.reports.topology import RouteView, TopologyReport
-from agent.api.views.topology import ADDRESS_PARAMETERS, topology_report
 from agent.aws.metadata import Machine
 from agent.config.load import parse
 from agent.core.ids import NodeId
-from agent.runtime.agent import Agent
-from agent.services.topology import LOCATE_INTERVAL_S, MAX_AGE_S, Location, NodeFacts, Route, RouteReading
+from agent.daemon.agent import Agent
+from agent.server.backend.topology import (
+    LOCATE_INTERVAL_S,
+    MAX_AGE_S,
+    Location,
+    NodeFacts,
+    Route,
+    RouteReading,
+)
+from agent.server.views.topology import ADDRESS_PARAMETERS, topology_report
 from recovery_kits.registry import kits
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, simulate
 

@@ -8,9 +8,9 @@ from unittest.mock import Mock
 import pytest
 from msgspec import structs
 
-from agent.api.analysis.goals import describe_actions
 from agent.api.reports import MoveView
-from agent.cli.common import move_drain
+from agent.health.goals import describe_actions
+from agent.terminal.waiting import move_drain
 from tests.api.analysis.test_availability import make_event
 from tests.api.example_reports import hierarchy, resources, status
 from tests.api.fake_agent import FakeAgent

@@ -11,14 +11,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from agent.cli.common import jobs
-from agent.cli.guided.protect.application import Application
-from agent.cli.guided.protect.jobs import describe_unmanaged_jobs
+from agent.api.requests.hosts import HostError
 from agent.config.load import parse
 from agent.core.ids import NodeId
-from agent.services.hosts import system
-from agent.services.hosts.messages import HostError
-from agent.system import procfs
+from agent.guided import jobs
+from agent.guided.hosts import system
+from agent.protect.inspection.application import Application
+from agent.protect.inspection.jobs import describe_unmanaged_jobs
+from agent.system.processes import procfs
 from recovery_kits.registry import kits
 
 Units = dict[str, dict[str, str]]

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from agent.aws import AwsError, AwsFault, AwsSession
-from agent.cli.common.resync_estimate import describe_full_resync
+from agent.protect.data.resync_estimate import describe_full_resync
 
 EBS = [f"/dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_vol0{digit}" for digit in "ab"]
 DENIED = AwsError("DescribeVolumes", AwsFault.AUTH, "UnauthorizedOperation", "denied")

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.system import leftovers
+from agent.system.files import leftovers
 
 
 @pytest.fixture(autouse=True)

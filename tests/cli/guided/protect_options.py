@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from agent.cli.common.arguments import read_options
-from agent.cli.guided.protect.options import ProtectOptions
 from agent.cli.parser import parse_arguments
+from agent.protect.options import ProtectOptions
 
 
 def parse_protect(*words: str) -> ProtectOptions:

@@ -12,12 +12,12 @@ import pytest
 
 from agent.arbiters.cluster_identity import ClusterFingerprint, Fingerprints, encode_fingerprints
 from agent.aws.policy import without_vpc
-from agent.cli.guided.aws.account import Account
-from agent.cli.guided.aws.identity import is_destroyed
-from agent.cli.guided.conventions import NewCluster, render_config
-from agent.cli.guided.unprotect import destruction
-from agent.cli.guided.unprotect.report import Report
 from agent.config.load import parse
+from agent.guided.conventions import NewCluster, render_config
+from agent.protect.unprotect import destruction
+from agent.protect.unprotect.report import Report
+from agent.provision.aws.account import Account
+from agent.provision.aws.identity import is_destroyed
 from recovery_kits.registry import kits
 from tests.aws_server import REGION, Rule
 from tests.aws_server.fixtures import aws_process, aws_server, only_loopback, world

@@ -16,11 +16,11 @@ from typing import Any
 import pytest
 from botocore.loaders import create_loader
 
-from agent.cli.guided.aws import network
-from agent.cli.guided.aws.access import _describe_statement
-from agent.cli.guided.aws.items import alerts
 from agent.cli.main import main
 from agent.config.ports import NODE_TRAFFIC, TUNNEL
+from agent.provision.aws import network
+from agent.provision.aws.access import _describe_statement
+from agent.provision.aws.items import alerts
 from tests.aws_server import REGION, AwsServer, Rule, World, iam, reference_world
 from tests.aws_server.fixtures import KEY, aws_process, aws_server, only_loopback, world
 from tests.aws_server.new_account import ROLE, create_administrator, create_profile, unprepare

@@ -10,8 +10,8 @@ import msgspec
 import pytest
 
 from agent.arbiters.cluster_identity import ClusterFingerprint, Fingerprints
-from agent.cli.guided.aws.account import Account, Request
 from agent.cli.main import main
+from agent.provision.aws.account import Account, Request
 from tests.aws_server import REGION, Rule, iam
 from tests.aws_server.fixtures import aws_process, aws_server, only_loopback, world
 from tests.aws_server.new_account import ROLE, create_administrator

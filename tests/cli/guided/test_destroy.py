@@ -8,12 +8,12 @@ import pytest
 from msgspec.structs import replace
 
 from agent.api.errors import Unreachable
-from agent.cli import exits
-from agent.cli.guided import units
-from agent.cli.guided.unprotect import archive, command, destruction, records
-from agent.cli.guided.unprotect.records import Handover
-from agent.services.hosts import removal, system
-from agent.services.hosts.messages import HostReport
+from agent.api.requests.hosts import HostReport
+from agent.guided.hosts import removal, system
+from agent.protect.unprotect import archive, command, destruction, records
+from agent.protect.unprotect.records import Handover
+from agent.provision import units
+from agent.terminal import exits
 from recovery_kits.systemd import guard
 from tests.cli.guided.test_unprotect import RECEIPT, UNIT, hierarchy
 from tests.cli.guided.test_unprotect_command import SERVICE, STOPPED, scene

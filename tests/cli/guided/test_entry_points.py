@@ -11,13 +11,13 @@ import pytest
 from botocore import xform_name
 
 from agent.cli.common.arguments import read_options
-from agent.cli.guided.entry_points.lookup import EntryPointOptions, find_entry_points
-from agent.cli.guided.entry_points.model import EntryPoint, Nodes
-from agent.cli.guided.protect.migration import journal_path
-from agent.cli.guided.protect.outside_clients import OutsideClients
-from agent.cli.guided.steps import StepError
 from agent.cli.parser import parse_arguments
 from agent.doctor.collect import parse_interfaces
+from agent.guided.steps import StepError
+from agent.protect.clients.outside_clients import OutsideClients
+from agent.protect.data.migration import journal_path
+from agent.provision.entry_points.lookup import EntryPointOptions, find_entry_points
+from agent.provision.entry_points.model import EntryPoint, Nodes
 from tests.aws_server.entry_points import NAME, EntryPoints
 from tests.aws_server.fixtures import aws_process, aws_server, only_loopback, world
 from tests.cli.guided.test_aws_setup import NODES, VIP, NewAccount, account

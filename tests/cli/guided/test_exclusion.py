@@ -13,17 +13,17 @@ from unittest.mock import Mock
 
 import pytest
 
-from agent.cli.guided.exclusion import lock_host
-from agent.cli.guided.outage import REPETITION_VARIABLE
-from agent.cli.guided.protect import command as protect
-from agent.cli.guided.restore import command as restore
-from agent.cli.guided.steps import StepError
+from agent.backups.restore import command as restore
 from agent.cli.main import main
-from agent.system.operation_lock import EVERYTHING, Holder, find_holders, hold_lock
+from agent.guided.exclusion import lock_host
+from agent.guided.outage import REPETITION_VARIABLE
+from agent.guided.steps import StepError
+from agent.moves.operations.operation_lock import EVERYTHING, Holder, find_holders, hold_lock
+from agent.protect import command as protect
 
 FIRST = Holder(id="1", command="kage protect app", user="m.sato", pid=7)
 HOLDER_PROGRAM = """import os, pathlib, signal, sys
-from agent.system.operation_lock import Holder, hold_lock
+from agent.moves.operations.operation_lock import Holder, hold_lock
 with hold_lock(pathlib.Path(sys.argv[1]), ["app"], Holder(pid=os.getpid())):
     os.kill(os.getpid(), signal.SIGSTOP)
 """

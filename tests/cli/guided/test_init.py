@@ -19,13 +19,8 @@ from hypothesis import strategies as st
 
 from agent.api.reports import AnswerReport
 from agent.aws.metadata import ENDPOINT_VARIABLE
-from agent.cli.guided import init_discovery, inviter, join, second_path, steps
-from agent.cli.guided.aws_commands import describe_new_host_step
-from agent.cli.guided.conventions import NewCluster, default_node_name, is_on_aws, recorded_vip, render_config
 from agent.cli.main import main
-from agent.cli.setup.bundle import create_bundle
-from agent.cli.setup.join_protocol import HostIntroduction, Invitation
-from agent.cli.setup.node_paths import NodePaths
+from agent.cli.setup.aws_commands import describe_new_host_step
 from agent.config.edit import with_node
 from agent.config.load import load, parse
 from agent.config.model import Address
@@ -33,9 +28,15 @@ from agent.config.schema.arbiter import DynamoDbParameters
 from agent.core.protocol_version import OLDEST_SUPPORTED_VERSION
 from agent.decoding import decode_json
 from agent.doctor import host_network
+from agent.guided import steps
+from agent.guided.conventions import NewCluster, default_node_name, is_on_aws, recorded_vip, render_config
+from agent.provision import init_discovery, inviter, join, second_path
+from agent.provision.exchange.bundle import create_bundle
+from agent.provision.exchange.join_protocol import HostIntroduction, Invitation
+from agent.provision.node_paths import NodePaths
 from agent.reconfig.history import HISTORY_FILE
-from agent.system.atomic_file import replace_file
-from agent.system.instance_lock import lock_directories
+from agent.system.files.atomic_file import replace_file
+from agent.system.files.instance_lock import lock_directories
 from recovery_kits.registry import kits
 from tests.aws_server.metadata import MetadataServer, Profile
 

@@ -11,16 +11,16 @@ from unittest.mock import Mock
 
 import pytest
 
-from agent.cli.guided.protect import standby
-from agent.cli.guided.unprotect.report import Report
+from agent.api.requests.hosts import HostRecord, HostReport, Inspect, Prepare, Retire, Revert
 from agent.core.ids import NodeId
 from agent.doctor import leftovers as doctor
 from agent.doctor.contract import DoctorOutcome, DoctorVerdict, FactUnavailableError
-from agent.runtime.comparison.scope import Scope
-from agent.services.hosts import actions, removal, system
-from agent.services.hosts.messages import HostRecord, HostReport, Inspect, Prepare, Retire, Revert
-from agent.services.hosts.record import save_record
-from agent.system import leftovers
+from agent.guided.hosts import actions, removal, system
+from agent.guided.hosts.record import save_record
+from agent.protect.standbys import standby
+from agent.protect.unprotect.report import Report
+from agent.readiness.comparison.scope import Scope
+from agent.system.files import leftovers
 from tests.support.capabilities import MOUNTS, require
 
 

@@ -9,23 +9,23 @@ from unittest.mock import Mock
 
 import pytest
 
-from agent.cli.guided import steps
-from agent.cli.guided.outage import REPETITION_VARIABLE
-from agent.cli.guided.protect import growth
-from agent.cli.guided.protect.cluster import BaseCluster
-from agent.cli.guided.protect.growth import Growth
-from agent.cli.guided.protect.migration import Migration
-from agent.cli.guided.protect.procedure import Procedure
-from agent.cli.guided.protect.tree_copy import TreeCopy
-from agent.cli.guided.restore.exchange import Exchange
-from agent.cli.guided.restore.procedure import Restore
-from agent.cli.guided.unprotect.claims import Claims
-from agent.cli.guided.unprotect.service import Planner
-from agent.cli.guided.unprotect.withdrawal import Withdrawal
-from agent.core.policy import maintenance_renewal
+from agent.api.reports.operation_record import move_journal_path
+from agent.backups.restore.exchange import Exchange
+from agent.backups.restore.procedure import Restore
+from agent.core.policy.planned import maintenance_renewal
 from agent.core.protocol_version import CURRENT_VERSION
-from agent.runtime.operations.gate import OperationGate
-from agent.system.operation_record import move_journal_path
+from agent.guided import steps
+from agent.guided.hosts.tree_copy import TreeCopy
+from agent.guided.outage import REPETITION_VARIABLE
+from agent.moves.operations.gate import OperationGate
+from agent.protect.cluster import BaseCluster
+from agent.protect.data import growth
+from agent.protect.data.growth import Growth
+from agent.protect.data.migration import Migration
+from agent.protect.procedure import Procedure
+from agent.protect.unprotect.claims import Claims
+from agent.protect.unprotect.service import Planner
+from agent.protect.unprotect.withdrawal import Withdrawal
 from tests.cli.guided.virtual_application import UNIT, VirtualApplication
 from tests.support.virtual_cluster import resource_toml, simulate
 

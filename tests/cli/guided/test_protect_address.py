@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.cli.guided.protect import address
-from agent.cli.guided.protect.cluster import Cluster
-from agent.cli.guided.steps import StepError
+from agent.guided.steps import StepError
+from agent.protect.clients import address
+from agent.protect.cluster import Cluster
 from tests.cli.guided.test_protect_procedure import STATELESS, site
 from tests.kits.ip.conftest import in_namespace, network_namespace
 

@@ -8,12 +8,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.cli import exits
-from agent.cli.guided.protect import address_order, command, coverage, takeover
-from agent.cli.guided.protect.address_order import with_address_first
-from agent.services.hosts import actions
+from agent.guided.hosts import actions
+from agent.guided.pinned_plan import PLAN_VARIABLE
+from agent.protect import command
+from agent.protect.clients import address_order, coverage
+from agent.protect.clients.address_order import with_address_first
+from agent.protect.standbys import takeover
 from agent.system.address_coverage import Coverage, Listener, UnitSockets
-from agent.system.pinned_plan import PLAN_VARIABLE
+from agent.terminal import exits
 from tests.cli.guided.test_protect_procedure import ACCEPTED, MIRRORED, STATELESS, UNIT, WORKER, site
 
 __all__ = ["site"]

@@ -7,9 +7,9 @@ import tomllib
 
 import pytest
 
-from agent.cli.guided.protect import tables
-from agent.cli.guided.protect.engines import find_engine
-from agent.cli.guided.steps import StepError
+from agent.guided.steps import StepError
+from agent.protect import tables
+from agent.protect.inspection.engines import find_engine
 
 NODES = ("db-01", "db-02")
 

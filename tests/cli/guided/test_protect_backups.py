@@ -8,9 +8,10 @@ from unittest.mock import Mock
 import pytest
 
 from agent.api.reports.mirrors import DiskDetails, MirrorDetails, MirrorOnNode
-from agent.cli.guided.protect import backups, tables
-from agent.cli.guided.protect.cluster import Cluster
-from agent.cli.guided.steps import StepError
+from agent.guided.steps import StepError
+from agent.protect import tables
+from agent.protect.cluster import Cluster
+from agent.protect.data import backups
 from tests.aws_server import REGION, Rule
 from tests.aws_server.fixtures import aws_process, aws_server, only_loopback
 from tests.cli.guided.protect_options import parse_protect

@@ -8,10 +8,10 @@ from unittest.mock import Mock, patch
 import pytest
 
 from agent.api.reports.configuration import ChangeReport, RefusalView
-from agent.cli import exits
-from agent.cli.common.polling import WaitResult
-from agent.cli.guided.protect import cluster
-from agent.cli.guided.steps import StepError
+from agent.guided.steps import StepError
+from agent.protect import cluster
+from agent.terminal import exits
+from agent.terminal.waiting.polling import WaitResult
 from tests.cli.guided.protect_options import parse_protect
 from tests.cli.guided.test_protect_procedure import APPLIED, CONFIG, PENDING, REJECTED, STATELESS, site
 

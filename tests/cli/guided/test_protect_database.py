@@ -8,12 +8,13 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
-from agent.cli.guided.protect import database, discovery, engines, migration, trial
-from agent.cli.guided.protect.cluster import Cluster
-from agent.cli.guided.protect.move import Move
-from agent.cli.guided.protect.tree_copy import TreeCopy
-from agent.cli.guided.steps import StepError
-from agent.services.hosts import system
+from agent.guided.hosts import system
+from agent.guided.hosts.tree_copy import TreeCopy
+from agent.guided.steps import StepError
+from agent.protect.cluster import Cluster
+from agent.protect.data import database, migration
+from agent.protect.data.move import Move
+from agent.protect.inspection import discovery, engines, trial
 from recovery_kits.contract import Check, Finding, VerifiesTakeover
 from recovery_kits.sdk.takeover import DataPath
 from tests.cli.guided.test_protect_procedure import (

@@ -8,15 +8,17 @@ from unittest.mock import Mock
 
 import pytest
 
-from agent.cli.guided.protect import exports, storage, tables
-from agent.cli.guided.protect.application import Application
-from agent.cli.guided.protect.cluster import Cluster
-from agent.cli.guided.steps import StepError
-from agent.cli.guided.unprotect import boot
-from agent.cli.guided.unprotect.inventory import Inventory
+from agent.api.requests.hosts import HostReport, UnitState
 from agent.cli.parser import build_parser
 from agent.config.load import parse
-from agent.services.hosts.messages import HostReport, UnitState
+from agent.guided.steps import StepError
+from agent.protect import tables
+from agent.protect.clients import exports
+from agent.protect.cluster import Cluster
+from agent.protect.data import storage
+from agent.protect.inspection.application import Application
+from agent.protect.unprotect import boot
+from agent.protect.unprotect.inventory import Inventory
 from recovery_kits.registry import kits
 from tests.cli.guided.protect_options import parse_protect
 

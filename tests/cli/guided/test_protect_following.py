@@ -7,10 +7,11 @@ import tomllib
 import msgspec
 import pytest
 
-from agent.cli.guided.protect import following, tables
+from agent.api.requests.hosts import Protect
 from agent.cli.parser import parse_arguments
-from agent.services.hosts import guided_runs
-from agent.services.hosts.messages import Protect
+from agent.guided.hosts import guided_runs
+from agent.protect import tables
+from agent.protect.standbys import following
 from tests.cli.guided.protect_options import parse_protect
 
 LIVE = "/etc/letsencrypt/live/shop/**"

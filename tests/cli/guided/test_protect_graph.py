@@ -6,9 +6,9 @@ from itertools import permutations
 
 import pytest
 
-from agent.cli.guided.protect.graph import UnitGraph
-from agent.cli.guided.steps import StepError
-from agent.services.hosts import system
+from agent.guided.hosts import system
+from agent.guided.steps import StepError
+from agent.protect.inspection.graph import UnitGraph
 
 DATABASE = "postgresql@15-main.service"
 UNITS = {

@@ -7,11 +7,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from agent.cli.guided.protect import growth
-from agent.cli.guided.protect.application import Application, Directory
-from agent.cli.guided.protect.migration import Journal, journal_path
-from agent.cli.guided.steps import StepError
 from agent.core.enums import GROWTH_REASON
+from agent.guided.steps import StepError
+from agent.protect.data import growth
+from agent.protect.data.migration import Journal, journal_path
+from agent.protect.inspection.application import Application, Directory
 
 TEXT = """[hierarchy.app]
 nodes = ["a", "b"]

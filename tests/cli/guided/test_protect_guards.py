@@ -8,10 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli.guided.protect import database, engines
-from agent.cli.guided.protect.cluster import Cluster
-from agent.cli.guided.steps import StepError
-from agent.services.hosts import system
+from agent.guided.hosts import system
+from agent.guided.steps import StepError
+from agent.protect.cluster import Cluster
+from agent.protect.data import database
+from agent.protect.inspection import engines
 
 UNIT, ENGINE = "postgresql@15-main.service", engines.ENGINES["postgresql"]
 AS_UNIT = f'{{ kit = "systemd", unit = "{UNIT}" }}'

@@ -7,8 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.cli.guided.protect import health_check, tables
-from agent.cli.guided.steps import StepError
+from agent.guided.steps import StepError
+from agent.protect import tables
+from agent.protect.clients import health_check
 
 RESOURCE = '[hierarchy.app.resource.web]\nkit = "systemd"\nunit = "app.service"\n'
 

@@ -10,14 +10,16 @@ import pytest
 from msgspec.structs import replace
 
 from agent.api.reports import AnswerReport
-from agent.cli import exits
-from agent.cli.guided.protect import command, exports, trial
-from agent.cli.guided.protect.cluster import Cluster
-from agent.cli.guided.protect.growth import Growth
-from agent.cli.guided.protect.tree_copy import TreeCopy
-from agent.cli.guided.steps import StepError
-from agent.services.hosts.messages import Prepare, UnitState
-from agent.system.operation_record import move_journal_path
+from agent.api.reports.operation_record import move_journal_path
+from agent.api.requests.hosts import Prepare, UnitState
+from agent.guided.hosts.tree_copy import TreeCopy
+from agent.guided.steps import StepError
+from agent.protect import command
+from agent.protect.clients import exports
+from agent.protect.cluster import Cluster
+from agent.protect.data.growth import Growth
+from agent.protect.inspection import trial
+from agent.terminal import exits
 from tests.cli.guided.test_protect_procedure import CONFIG, MIRRORED, PENDING, REJECTED, UNIT, raising, site
 
 __all__ = ["site"]

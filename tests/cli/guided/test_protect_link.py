@@ -10,13 +10,13 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from agent.cli.common import client_interface
-from agent.cli.guided.protect.cluster import Cluster
-from agent.cli.guided.protect.link import plan_link
 from agent.cli.setup import doctor
 from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.config.toml.host_port import HostPort
+from agent.doctor import client_interface
+from agent.protect.clients.link import plan_link
+from agent.protect.cluster import Cluster
 from recovery_kits.link import targets
 from recovery_kits.registry import kits
 from tests.kits.ip.conftest import in_namespace, network_namespace

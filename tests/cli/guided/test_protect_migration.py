@@ -15,15 +15,17 @@ from unittest.mock import Mock
 
 import pytest
 
-from agent.cli.guided.protect import database, migration, preflight, tables, tree_copy, trial, writers
-from agent.cli.guided.protect.application import Application, Directory, Unit
-from agent.cli.guided.protect.cluster import Cluster
-from agent.cli.guided.protect.migration import Journal, Migration, load_journal
-from agent.cli.guided.protect.procedure import Procedure
-from agent.cli.guided.steps import StepError
-from agent.services.hosts import directories, mirror_setup, system
-from agent.services.hosts.messages import HostRecord, HostReport, PrepareMirror, UnitState
-from agent.services.hosts.record import load_record, save_record
+from agent.api.requests.hosts import HostRecord, HostReport, PrepareMirror, UnitState
+from agent.guided.hosts import directories, mirror_setup, system, tree_copy, writers
+from agent.guided.hosts.record import load_record, save_record
+from agent.guided.steps import StepError
+from agent.protect import tables
+from agent.protect.cluster import Cluster
+from agent.protect.data import database, migration
+from agent.protect.data.migration import Journal, Migration, load_journal
+from agent.protect.inspection import preflight, trial
+from agent.protect.inspection.application import Application, Directory, Unit
+from agent.protect.procedure import Procedure
 from recovery_kits.systemd import guard
 
 pytestmark = pytest.mark.slow

@@ -13,13 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli.guided.protect import tree_copy
-from agent.cli.guided.protect.cluster import RejectedError
-from agent.cli.guided.protect.engines import Server, move_postgresql_config
-from agent.cli.guided.protect.move import Move, load_record
-from agent.cli.guided.protect.tree_copy import TreeCopy
-from agent.cli.guided.steps import StepError
-from agent.services.hosts import system
+from agent.guided.hosts import system, tree_copy
+from agent.guided.hosts.tree_copy import TreeCopy
+from agent.guided.steps import StepError
+from agent.protect.cluster import RejectedError
+from agent.protect.data.move import Move, load_record
+from agent.protect.inspection.engines import Server, move_postgresql_config
 
 
 class KilledError(BaseException):

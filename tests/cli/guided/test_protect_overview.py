@@ -12,15 +12,15 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli import exits
-from agent.cli.guided.protect import overview
-from agent.cli.guided.steps import Step
+from agent.api.reports.run_record import TOPICS
 from agent.cli.procedures import protect as handler
-from agent.cli.ui.sentences import Paragraph, Sentence, to_line
-from agent.core.phrases import message
+from agent.core.text.phrases import message
+from agent.guided.steps import Step
 from agent.i18n import texts
-from agent.system import procfs
-from agent.system.run_record import TOPICS
+from agent.protect import overview
+from agent.system.processes import procfs
+from agent.terminal import exits
+from agent.terminal.sentences import Paragraph, Sentence, to_line
 from tests.cli.guided.test_protect_procedure import MIRRORED, STATELESS, UNIT, WORKER, site
 
 __all__ = ["site"]

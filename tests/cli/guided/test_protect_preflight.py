@@ -13,14 +13,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from agent.cli.guided.protect import preflight, tree_copy, writers
-from agent.cli.guided.protect.application import Application
-from agent.cli.guided.protect.migration import STAGING_DIRECTORY, require_room
-from agent.cli.guided.protect.tree_copy import TreeCopy, Usage, measure
-from agent.cli.guided.steps import StepError
-from agent.services.hosts import system
-from agent.services.hosts.messages import HostReport
-from agent.system import procfs
+from agent.api.requests.hosts import HostReport
+from agent.guided.hosts import system, tree_copy, writers
+from agent.guided.hosts.tree_copy import TreeCopy, Usage, measure
+from agent.guided.steps import StepError
+from agent.protect.data.migration import STAGING_DIRECTORY, require_room
+from agent.protect.inspection import preflight
+from agent.protect.inspection.application import Application
+from agent.system.processes import procfs
 from tests.apps import sftp_example
 from tests.support.mountinfo import parse_mountinfo
 

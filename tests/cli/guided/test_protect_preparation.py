@@ -12,21 +12,23 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from agent.api.reports import ShortfallView, StandbyView
-from agent.cli.guided.protect import advice, compared, following, preparation, result, settings_comparison
-from agent.cli.guided.protect.application import Application, Directory, Unit
-from agent.cli.guided.protect.cluster import Plan
-from agent.cli.guided.protect.preparation import Preparation
-from agent.cli.guided.steps import UNFINISHED
-from agent.runtime.comparison.differences import _mismatch
-from agent.runtime.comparison.needs import Fingerprint
-from agent.runtime.comparison.scope import Scope
-from agent.services.config_files import disk, service
-from agent.services.config_files.follow import bindings, coverage, loads
-from agent.services.config_files.follow.coverage import Reader
-from agent.services.config_files.follow.messages import Preview
-from agent.services.config_files.follow.preview import SettingsPreview
-from agent.services.config_files.messages import Change, Difference, FileReport
-from agent.services.hosts.messages import UnitState
+from agent.api.requests.files import Change, Difference, FileReport
+from agent.api.requests.follow import Preview
+from agent.api.requests.hosts import UnitState
+from agent.guided.steps import UNFINISHED
+from agent.protect import result
+from agent.protect.cluster import Plan
+from agent.protect.inspection import advice
+from agent.protect.inspection.application import Application, Directory, Unit
+from agent.protect.standbys import compared, following, preparation, settings_comparison
+from agent.protect.standbys.preparation import Preparation
+from agent.readiness.comparison.differences import _mismatch
+from agent.readiness.comparison.needs import Fingerprint
+from agent.readiness.comparison.scope import Scope
+from agent.readiness.files import disk, service
+from agent.readiness.follow import bindings, coverage, loads
+from agent.readiness.follow.coverage import Reader
+from agent.readiness.follow.preview import SettingsPreview
 from tests.cli.guided.protect_options import parse_protect
 
 UNIT = "shop-server.service"

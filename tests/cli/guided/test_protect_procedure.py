@@ -16,47 +16,25 @@ import pytest
 from agent.api.reports import AnswerReport
 from agent.api.reports.configuration import ChangeReport
 from agent.api.reports.mirrors import DiskDetails, MirrorDetails, MirrorOnNode
-from agent.cli import exits
-from agent.cli.guided import claim, recover, steps
-from agent.cli.guided.outage import Outage
-from agent.cli.guided.protect import (
-    abandonment,
-    address,
-    advice,
-    application,
-    cluster,
-    command,
-    compared,
-    database,
-    discovery,
-    exports,
-    growth,
-    jobs,
-    migration,
-    preflight,
-    reobservation,
-    storage,
-    trial,
-    writers,
-)
-from agent.cli.guided.protect.cluster import BaseCluster
-from agent.cli.guided.protect.preparation import Preparation
-from agent.cli.guided.protect.tree_copy import TreeCopy
-from agent.cli.guided.steps import StepError
-from agent.cli.operate import mirror_creation
+from agent.api.reports.operation_record import move_journal_path
+from agent.api.requests.hosts import DataSize, DiskState, HostReport, Prepare, Revert, UnitState
+from agent.cli.operate import recover
 from agent.cli.parser import build_parser
 from agent.cli.procedures import protect as handler
 from agent.cli.setup import config
-from agent.services.hosts import directories, mirror_setup, system
-from agent.services.hosts.messages import (
-    DataSize,
-    DiskState,
-    HostReport,
-    Prepare,
-    Revert,
-    UnitState,
-)
-from agent.system.operation_record import move_journal_path
+from agent.guided import claim, mirror_creation, steps
+from agent.guided.hosts import directories, mirror_setup, system, writers
+from agent.guided.hosts.tree_copy import TreeCopy
+from agent.guided.outage import Outage
+from agent.guided.steps import StepError
+from agent.protect import cluster, command
+from agent.protect.clients import address, exports
+from agent.protect.cluster import BaseCluster
+from agent.protect.data import abandonment, database, growth, migration, storage
+from agent.protect.inspection import advice, application, discovery, jobs, preflight, trial
+from agent.protect.standbys import compared, reobservation
+from agent.protect.standbys.preparation import Preparation
+from agent.terminal import exits
 from recovery_kits.contract import Check
 from recovery_kits.systemd import guard
 

@@ -9,12 +9,12 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from agent.cli.guided.protect import tables
-from agent.cli.guided.protect.source_check import require_plausible_source
-from agent.cli.guided.steps import StepError
+from agent.api.requests.hosts import DataSize, HostReport, Measure, Protect
 from agent.cli.parser import parse_arguments
-from agent.services.hosts import actions, data_size, guided_runs
-from agent.services.hosts.messages import DataSize, HostReport, Measure, Protect
+from agent.guided.hosts import actions, data_size, guided_runs
+from agent.guided.steps import StepError
+from agent.protect import tables
+from agent.protect.inspection.source_check import require_plausible_source
 from agent.system.sizes import format_bytes
 
 MIB = 1 << 20

@@ -13,14 +13,14 @@ import pytest
 from msgspec.structs import replace
 
 from agent.api.reports.mirrors import DiskDetails, MirrorDetails, MirrorOnNode
-from agent.cli.guided.protect.cluster import Cluster
-from agent.cli.guided.protect.storage import Storage
-from agent.cli.guided.steps import StepError
-from agent.cli.operate import mirror_creation
-from agent.cli.operate.mirror_creation import CreationOptions
-from agent.cli.ui.sentences import to_lines
-from agent.services.hosts import mirror_setup
-from agent.services.hosts.messages import DiskState, HostError, HostReport, HostRequest, ListDisks
+from agent.api.requests.hosts import DiskState, HostError, HostReport, HostRequest, ListDisks
+from agent.guided import mirror_creation
+from agent.guided.hosts import mirror_setup
+from agent.guided.mirror_creation import CreationOptions
+from agent.guided.steps import StepError
+from agent.protect.cluster import Cluster
+from agent.protect.data.storage import Storage
+from agent.terminal.sentences import to_lines
 from recovery_kits.linux import disks as linux_disks
 from tests.cli.guided.protect_options import parse_protect
 from tests.cli.guided.test_protect_procedure import MIRRORED, STATELESS, UNIT, site
@@ -164,7 +164,7 @@ def test_plan_estimates_a_later_full_resync():
 
 
 def test_plan_names_the_unrecognised_content_that_it_erases(monkeypatch):
-    monkeypatch.setattr("agent.cli.guided.protect.storage.describe_full_resync", AsyncMock(return_value=""))
+    monkeypatch.setattr("agent.protect.data.storage.describe_full_resync", AsyncMock(return_value=""))
     cluster = FakeCluster(BLANK, erase="db-02")
     cluster.change_host = lambda node, _: HostReport(
         disk=DiskState(path="/dev/b", size_bytes=100, is_blank=node == "db-01")
@@ -286,7 +286,7 @@ def test_local_link_identifies_only_the_local_disk(tmp_path):
 
 @pytest.mark.parametrize(("second", "is_refused"), [("vol0a_1", True), ("vol0b", False)])
 def test_one_name_may_mean_a_volume_on_each_node_but_not_a_shared_one(monkeypatch, second, is_refused):
-    monkeypatch.setattr("agent.cli.guided.protect.storage.describe_full_resync", AsyncMock(return_value=""))
+    monkeypatch.setattr("agent.protect.data.storage.describe_full_resync", AsyncMock(return_value=""))
     cluster = FakeCluster(BLANK, erase="")
     links = {"db-01": f"{linux_disks.BY_ID}vol0a", "db-02": linux_disks.BY_ID + second}
     cluster.change_host = lambda node, _: HostReport(

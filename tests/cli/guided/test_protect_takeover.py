@@ -10,12 +10,13 @@ from unittest.mock import Mock
 import pytest
 
 from agent.api.reports import DrilledHierarchy, DrillReport, PlanWanted
-from agent.cli.guided.options import PlanOptions
-from agent.cli.guided.protect import coverage, takeover
-from agent.cli.guided.steps import StepError
-from agent.runtime.comparison import host_names
-from agent.services.hosts import actions
-from agent.services.hosts.messages import HostReport, Inspect
+from agent.api.requests.hosts import HostReport, Inspect
+from agent.guided.hosts import actions
+from agent.guided.options import PlanOptions
+from agent.guided.steps import StepError
+from agent.protect.clients import coverage
+from agent.protect.standbys import takeover
+from agent.readiness.comparison import host_names
 from agent.system.address_coverage import Coverage, Listener, UnitSockets
 from tests.api.example_reports import hierarchy, move_plan, status
 from tests.cli.guided.protect_options import parse_protect
@@ -148,7 +149,7 @@ def test_silent_standby_and_untested_port_are_noted(cluster, monkeypatch, errors
         if host in errors:
             raise errors[host]
 
-    monkeypatch.setattr("agent.executor.port_checks.require_open_port", require_open_port)
+    monkeypatch.setattr("agent.executor.checks.port_checks.require_open_port", require_open_port)
     notes = list(takeover.describe_firewalls(cluster, hierarchy(), 8000))
     assert all(note.startswith(start) for note, start in zip(notes, expected, strict=True))
 

@@ -13,8 +13,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from agent.cli.guided.protect.tree_copy import TreeCopy, differs, merge
-from agent.system import file_labels
+from agent.guided.hosts.tree_copy import TreeCopy, differs, merge
+from agent.system.files import file_labels
 
 
 @pytest.fixture

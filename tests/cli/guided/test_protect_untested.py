@@ -14,16 +14,17 @@ from msgspec.structs import replace
 from agent.api.errors import ApiError
 from agent.api.reports import ReadyView, StandbyView
 from agent.api.reports.plans import ENDLESS_MS
-from agent.cli import exits
-from agent.cli.guided import recording
-from agent.cli.guided.protect import result, takeover
-from agent.cli.guided.protect.cluster import Plan
-from agent.cli.guided.steps import StepError, recording_failure
+from agent.api.reports.run_record import RECORD_VARIABLE
+from agent.api.reports.service_view import ServiceView
 from agent.cli.procedures import protect as handler
 from agent.cli.show.ready import ready_page
-from agent.services.hosts.run_records import load_record
-from agent.system.run_record import RECORD_VARIABLE
-from agent.system.service_view import ServiceView
+from agent.guided import recording
+from agent.guided.hosts.run_records import load_record
+from agent.guided.steps import StepError, recording_failure
+from agent.protect import result
+from agent.protect.cluster import Plan
+from agent.protect.standbys import takeover
+from agent.terminal import exits
 from tests.api.example_reports import hierarchy
 from tests.cli.guided.test_protect_procedure import STATELESS, site
 from tests.cli.guided.test_protect_takeover import cluster, fake_drill, use_terminal

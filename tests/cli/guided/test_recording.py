@@ -9,18 +9,18 @@ from functools import partial
 
 import pytest
 
-from agent.cli import exits
-from agent.cli.guided import recording
-from agent.cli.guided.steps import Step, StepError, recording_failure, run_plan
+from agent.api.reports.run_record import RECORD_VARIABLE
+from agent.api.requests.hosts import ListRuns, Protect, StartPlan
 from agent.cli.main import main
-from agent.cli.ui.sentences import Paragraph, Sentence, to_line
-from agent.cli.ui.step_wording import TERMINAL_STEPS
-from agent.core.phrases import message
+from agent.core.text.phrases import message
+from agent.guided import recording
+from agent.guided.hosts import detached, guided_runs, system
+from agent.guided.hosts.run_records import load_record
+from agent.guided.steps import Step, StepError, recording_failure, run_plan
 from agent.i18n import LANGUAGES, texts
-from agent.services.hosts import detached, guided_runs, system
-from agent.services.hosts.messages import ListRuns, Protect, StartPlan
-from agent.services.hosts.run_records import load_record
-from agent.system.run_record import RECORD_VARIABLE
+from agent.terminal import exits
+from agent.terminal.sentences import Paragraph, Sentence, to_line
+from agent.terminal.step_wording import TERMINAL_STEPS
 
 APPLY = Namespace(dry_run=False, yes=True, json=False)
 

@@ -14,18 +14,18 @@ from typing import Any
 import pytest
 
 from agent.api.reports import AnswerReport
+from agent.api.reports.backup_view import Backup
+from agent.backups.restore import copies, exchange, procedure
+from agent.backups.restore.layout import Layout
+from agent.backups.restore.options import RestoreOptions
+from agent.backups.restore.procedure import Restore, RestoreReport
 from agent.cli.common.arguments import read_options
-from agent.cli.guided import host
-from agent.cli.guided.outage import Outage
-from agent.cli.guided.protect import writers
-from agent.cli.guided.restore import copies, exchange, procedure
-from agent.cli.guided.restore.layout import Layout
-from agent.cli.guided.restore.options import RestoreOptions
-from agent.cli.guided.restore.procedure import Restore, RestoreReport
-from agent.cli.guided.steps import StepError
 from agent.cli.parser import parse_arguments
-from agent.executor.restore_gate import MARKER, WORK_DIRECTORY
-from agent.system.backup_view import Backup
+from agent.executor.starts.restore_gate import MARKER, WORK_DIRECTORY
+from agent.guided import host
+from agent.guided.hosts import writers
+from agent.guided.outage import Outage
+from agent.guided.steps import StepError
 
 ACCEPTED = AnswerReport(accepted=True, text="")
 CHANGES = ("rename", "replace", "unlink", "rmdir", "mkdir", "chmod")

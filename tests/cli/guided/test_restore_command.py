@@ -12,17 +12,17 @@ from unittest.mock import Mock
 
 import pytest
 
+from agent.api.reports.backup_view import Backup
+from agent.api.reports.operation_record import RESTORE, OperationRecord, Reformat
 from agent.aws import AwsError, AwsFault
-from agent.cli import exits
-from agent.cli.guided import claim
-from agent.cli.guided.outage import REPETITION_VARIABLE
-from agent.cli.guided.restore import command, copies, formatting, sandbox
-from agent.cli.guided.restore.account import Account
-from agent.cli.guided.restore.copies import Copy
-from agent.cli.guided.restore.layout import MirrorDevice, read_layout
-from agent.executor.restore_gate import WORK_DIRECTORY
-from agent.system.backup_view import Backup
-from agent.system.operation_record import RESTORE, OperationRecord, Reformat
+from agent.backups.restore import command, copies, formatting, sandbox
+from agent.backups.restore.account import Account
+from agent.backups.restore.copies import Copy
+from agent.backups.restore.layout import MirrorDevice, read_layout
+from agent.executor.starts.restore_gate import WORK_DIRECTORY
+from agent.guided import claim
+from agent.guided.outage import REPETITION_VARIABLE
+from agent.terminal import exits
 from tests.cli.guided.test_restore import make_options
 from tests.cli.guided.test_unprotect_command import STOPPED, read_config, scene
 

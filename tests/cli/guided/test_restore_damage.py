@@ -11,12 +11,12 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from agent.cli.guided.restore import command, formatting
-from agent.cli.guided.restore.exchange import JOURNAL
-from agent.cli.guided.steps import StepError
-from agent.cli.operate import snapshot_manifest
-from agent.executor.restore_gate import MARKER
-from agent.system import leftovers
+from agent.backups import manifest as snapshot_manifest
+from agent.backups.restore import command, formatting
+from agent.backups.restore.exchange import JOURNAL
+from agent.executor.starts.restore_gate import MARKER
+from agent.guided.steps import StepError
+from agent.system.files import leftovers
 from tests.cli.guided.test_restore import make_options, make_world
 from tests.cli.guided.test_restore_volumes import FILESYSTEM, layout_of
 from tests.support.capabilities import LOOP_DEVICES, installed, needs

@@ -7,10 +7,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from agent.cli.guided import host
-from agent.cli.guided.restore import copies, exchange, formatting
-from agent.cli.guided.restore.exchange import JOURNAL, KEPT_PREFIX, STAGED, Exchange, Journal, Phase
-from agent.executor.restore_gate import WORK_DIRECTORY
+from agent.backups.restore import copies, exchange, formatting
+from agent.backups.restore.exchange import JOURNAL, KEPT_PREFIX, STAGED, Exchange, Journal, Phase
+from agent.executor.starts.restore_gate import WORK_DIRECTORY
+from agent.guided import host
 from tests.cli.guided.test_restore import make_world, read_tree
 
 __all__ = ["make_world"]

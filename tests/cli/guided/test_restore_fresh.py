@@ -13,14 +13,14 @@ import msgspec
 import pytest
 
 from agent.api.client import AgentClient
-from agent.cli.guided.restore import command, copies, formatting, sandbox, staging
-from agent.cli.guided.restore.copies import Copy
-from agent.cli.guided.restore.exchange import Exchange
-from agent.cli.guided.restore.fresh import FreshRestore
-from agent.cli.guided.restore.layout import MirrorDevice
-from agent.cli.guided.restore.procedure import Restore
-from agent.cli.guided.steps import StepError
-from agent.system.backup_view import Backup
+from agent.api.reports.backup_view import Backup
+from agent.backups.restore import command, copies, formatting, sandbox, staging
+from agent.backups.restore.copies import Copy
+from agent.backups.restore.exchange import Exchange
+from agent.backups.restore.fresh import FreshRestore
+from agent.backups.restore.layout import MirrorDevice
+from agent.backups.restore.procedure import Restore
+from agent.guided.steps import StepError
 from recovery_kits.contract import KitError
 from recovery_kits.registry import kits
 from tests.cli.guided.virtual_application import UNIT, VirtualApplication
@@ -231,7 +231,7 @@ def test_nothing_is_erased_without_its_preconditions(disks, monkeypatch, cause):
             disks.verdict = ("failed", cause)
         elif cause == "failed snapshot":
             monkeypatch.setattr(Disks, "await_backup", fail)
-        monkeypatch.setattr("agent.cli.guided.restore.procedure.confirm_by_typing", lambda *_: False)
+        monkeypatch.setattr("agent.backups.restore.procedure.confirm_by_typing", lambda *_: False)
         result = await app.kage("a", FRESH.removesuffix(" --yes") if cause == "not confirmed" else FRESH)
         assert cause in result.stderr
         await cluster.until(lambda: cluster.hosts_running(UNIT))

@@ -12,11 +12,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from agent.cli.guided.restore import exchange, inspection, staging
-from agent.cli.guided.restore.procedure import NotConfirmedError, Restore
-from agent.cli.guided.steps import StepError
-from agent.cli.operate.snapshot_manifest import MANIFEST, BackupManifest, read_manifest, write_manifest
-from agent.executor.restore_gate import WORK_DIRECTORY
+from agent.backups.manifest import MANIFEST, BackupManifest, read_manifest, write_manifest
+from agent.backups.restore import exchange, inspection, staging
+from agent.backups.restore.procedure import NotConfirmedError, Restore
+from agent.executor.starts.restore_gate import WORK_DIRECTORY
+from agent.guided.steps import StepError
 from tests.cli.guided.test_restore import World, make_world, read_tree
 from tests.cli.guided.test_restore_volumes import FILESYSTEM, TAG, layout_of
 from tests.support.capabilities import MOUNTS, ROOT, needs

@@ -12,14 +12,14 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from agent.cli.guided import host
-from agent.cli.guided.outage import REPETITION_VARIABLE
-from agent.cli.guided.protect import writers
-from agent.cli.guided.restore import exchange, procedure
-from agent.cli.guided.restore.exchange import Exchange
-from agent.cli.guided.restore.procedure import Restore
-from agent.cli.guided.steps import StepError
-from agent.executor.restore_gate import WORK_DIRECTORY
+from agent.backups.restore import exchange, procedure
+from agent.backups.restore.exchange import Exchange
+from agent.backups.restore.procedure import Restore
+from agent.executor.starts.restore_gate import WORK_DIRECTORY
+from agent.guided import host
+from agent.guided.hosts import writers
+from agent.guided.outage import REPETITION_VARIABLE
+from agent.guided.steps import StepError
 from tests.cli.guided.test_restore import KilledError, World, make_world, read_tree
 from tests.cli.guided.test_restore_inspection import add
 

@@ -8,9 +8,9 @@ from random import Random
 
 import pytest
 
-from agent.cli.guided.protect.tree_copy import differs
-from agent.cli.guided.restore import plan, staging
-from agent.cli.guided.restore.staging import CHECKPOINT, StagedCopy, Tree, delete_copy
+from agent.backups.restore import plan, staging
+from agent.backups.restore.staging import CHECKPOINT, StagedCopy, Tree, delete_copy
+from agent.guided.hosts.tree_copy import differs
 
 CHUNK = 4_096
 

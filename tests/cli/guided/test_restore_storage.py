@@ -16,20 +16,20 @@ from unittest.mock import AsyncMock, Mock
 import msgspec
 import pytest
 
+from agent.api.reports.backup_view import Backup
 from agent.aws.errors import AwsError, error_from_response
-from agent.cli.guided import host
-from agent.cli.guided.protect.tree_copy import Usage
-from agent.cli.guided.restore import account, copies, formatting, inspection, sandbox, staging
-from agent.cli.guided.restore.account import DEVICE_NAMES, INSTANCE, Account
-from agent.cli.guided.restore.copies import Copy, DamagedBackupError
-from agent.cli.guided.restore.exchange import Exchange
-from agent.cli.guided.restore.layout import read_layout
-from agent.cli.guided.restore.staging import StagedCopy, Tree
-from agent.cli.guided.steps import StepError
-from agent.cli.operate.snapshot_manifest import MANIFEST, BackupManifest
-from agent.cli.operate.snapshot_policy import TEMPORARY
-from agent.system import file_labels
-from agent.system.backup_view import Backup
+from agent.backups.manifest import MANIFEST, BackupManifest
+from agent.backups.policy import TEMPORARY
+from agent.backups.restore import account, copies, formatting, inspection, sandbox, staging
+from agent.backups.restore.account import DEVICE_NAMES, INSTANCE, Account
+from agent.backups.restore.copies import Copy, DamagedBackupError
+from agent.backups.restore.exchange import Exchange
+from agent.backups.restore.layout import read_layout
+from agent.backups.restore.staging import StagedCopy, Tree
+from agent.guided import host
+from agent.guided.hosts.tree_copy import Usage
+from agent.guided.steps import StepError
+from agent.system.files import file_labels
 from tests.cli.guided.test_restore_volumes import FILESYSTEM, TAG, layout_of
 from tests.cli.guided.test_unprotect import CLUSTER, UNIT, hierarchy
 from tests.cli.guided.test_unprotect_command import read_config, skip_waits

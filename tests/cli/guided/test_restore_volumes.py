@@ -14,15 +14,15 @@ import msgspec
 import pytest
 
 from agent.aws import AwsError
-from agent.cli.guided.restore import account, copies, sandbox
-from agent.cli.guided.restore.account import HIERARCHY, INSTANCE, Account
-from agent.cli.guided.restore.layout import Layout, read_layout
-from agent.cli.guided.steps import StepError
+from agent.backups.policy import TEMPORARY
+from agent.backups.restore import account, copies, sandbox
+from agent.backups.restore.account import HIERARCHY, INSTANCE, Account
+from agent.backups.restore.layout import Layout, read_layout
+from agent.backups.retention import CLUSTER, HOLD, MIRROR, NODE, VOLUMES, WHOLE
+from agent.backups.volumes import open_session
 from agent.cli.main import main
-from agent.cli.operate.snapshot_policy import TEMPORARY
-from agent.cli.operate.snapshot_retention import CLUSTER, HOLD, MIRROR, NODE, VOLUMES, WHOLE
-from agent.cli.operate.snapshot_volumes import open_session
 from agent.config.load import parse
+from agent.guided.steps import StepError
 from recovery_kits.mirror.disk import DiskContent, inspect_disk
 from recovery_kits.mirror.md.array import array_uuid
 from recovery_kits.registry import kits

@@ -19,14 +19,14 @@ from msgspec.structs import replace
 from agent.api.client import AgentClient
 from agent.aws.client import Client
 from agent.aws.setup import new_session
+from agent.backups.restore import account, copies
+from agent.backups.restore.account import Account
+from agent.backups.restore.options import RestoreOptions
+from agent.backups.restore.procedure import Restore
+from agent.backups.retention import COPY_OF, HOLD
+from agent.backups.schedule import SchedulePass
+from agent.backups.volumes import open_session
 from agent.cli.common.arguments import read_options
-from agent.cli.guided.restore import account, copies
-from agent.cli.guided.restore.account import Account
-from agent.cli.guided.restore.options import RestoreOptions
-from agent.cli.guided.restore.procedure import Restore
-from agent.cli.operate.snapshot_retention import COPY_OF, HOLD
-from agent.cli.operate.snapshot_schedule import SchedulePass
-from agent.cli.operate.snapshot_volumes import open_session
 from agent.cli.parser import build_parser
 from agent.config.load import load
 from recovery_kits.registry import kits

@@ -11,7 +11,7 @@ from functools import partial
 
 import pytest
 
-from agent.cli.guided.steps import Outcome, Step, StepError, run_plan
+from agent.guided.steps import Outcome, Step, StepError, run_plan
 
 
 def options(**given: bool) -> Namespace:

@@ -7,11 +7,11 @@ import re
 
 import pytest
 
-from agent.cli.guided import steps
-from agent.cli.guided.protect.cluster import Cluster
-from agent.services.hosts import data_size
-from agent.services.hosts.messages import DataSize
-from agent.system.operation_record import move_journal_path
+from agent.api.reports.operation_record import move_journal_path
+from agent.api.requests.hosts import DataSize
+from agent.guided import steps
+from agent.guided.hosts import data_size
+from agent.protect.cluster import Cluster
 from tests.cli.guided.test_overlapping_operations import (
     COPY,
     LAST_PASS,

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli.guided import units
-from agent.cli.guided.conventions import NewCluster, render_config
 from agent.config.load import parse
 from agent.config.model import Config
+from agent.guided.conventions import NewCluster, render_config
+from agent.provision import units
 from recovery_kits.registry import kits
 
 

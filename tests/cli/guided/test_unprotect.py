@@ -16,16 +16,16 @@ import pytest
 from msgspec.structs import replace
 
 from agent.api.errors import Unreachable
-from agent.cli.guided.protect import tables
-from agent.cli.guided.steps import StepError
-from agent.cli.guided.unprotect import data, moved_database, records
-from agent.cli.guided.unprotect.inventory import Inventory
-from agent.cli.guided.unprotect.records import Directory, Handover, Receipt
-from agent.cli.guided.unprotect.service import Planner
-from agent.cli.guided.unprotect.withdrawal import Withdrawal
+from agent.api.requests.hosts import HostReport
 from agent.config.load import parse
-from agent.services.hosts import directories
-from agent.services.hosts.messages import HostReport
+from agent.guided.hosts import directories
+from agent.guided.steps import StepError
+from agent.protect import tables
+from agent.protect.unprotect import data, moved_database, records
+from agent.protect.unprotect.inventory import Inventory
+from agent.protect.unprotect.records import Directory, Handover, Receipt
+from agent.protect.unprotect.service import Planner
+from agent.protect.unprotect.withdrawal import Withdrawal
 from recovery_kits.filesystem.kit import PROBE_FILE
 from recovery_kits.registry import kits
 

@@ -16,19 +16,19 @@ from msgspec.structs import replace
 
 from agent.api import reports
 from agent.api.reports import AnswerReport, HierarchyOnNode, NodeView, ResourceOnNode, ResourceView
-from agent.cli import exits
-from agent.cli.common import goals, polling
-from agent.cli.guided import claim
-from agent.cli.guided.outage import Outage
-from agent.cli.guided.protect import cluster, writers
-from agent.cli.guided.steps import StepError
-from agent.cli.guided.unprotect import command, data, inventory, moved_database, records, service
-from agent.cli.guided.unprotect.options import DestroyOptions, UnprotectOptions
-from agent.cli.guided.unprotect.records import Directory, Handover
+from agent.api.reports.operation_record import RESTORE, OperationRecord
+from agent.api.requests.hosts import Delegate, HostReport, Retire
 from agent.config.load import parse
-from agent.services.hosts import system
-from agent.services.hosts.messages import Delegate, HostReport, Retire
-from agent.system.operation_record import RESTORE, OperationRecord
+from agent.guided import claim
+from agent.guided.hosts import system, writers
+from agent.guided.outage import Outage
+from agent.guided.steps import StepError
+from agent.protect import cluster
+from agent.protect.unprotect import command, data, inventory, moved_database, records, service
+from agent.protect.unprotect.options import DestroyOptions, UnprotectOptions
+from agent.protect.unprotect.records import Directory, Handover
+from agent.terminal import exits
+from agent.terminal.waiting import goals, polling
 from recovery_kits.registry import kits
 from recovery_kits.systemd import guard
 from tests.cli.guided.test_unprotect import CLUSTER, RECEIPT, UNIT, hierarchy

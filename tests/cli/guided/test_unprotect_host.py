@@ -10,10 +10,10 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from agent.cli.guided.steps import StepError
-from agent.cli.guided.unprotect import boot, data, inventory, moved_database
-from agent.cli.guided.unprotect.moved_database import Origin, find_origin
-from agent.services.hosts.removal import move_record_path
+from agent.guided.hosts.removal import move_record_path
+from agent.guided.steps import StepError
+from agent.protect.unprotect import boot, data, inventory, moved_database
+from agent.protect.unprotect.moved_database import Origin, find_origin
 from recovery_kits.systemd import guard
 from tests.cli.guided.test_unprotect import UNIT, contents, describe, directory, stage
 from tests.cli.guided.test_unprotect_command import SERVICE, scene

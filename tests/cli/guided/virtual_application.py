@@ -13,29 +13,20 @@ from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
-from agent.cli.guided.outage import Outage
-from agent.cli.guided.protect import (
-    application,
-    compared,
-    discovery,
-    growth,
-    migration,
-    preflight,
-    reobservation,
-    storage,
-    tables,
-    trial,
-    writers,
-)
-from agent.cli.guided.protect import command as protect
-from agent.cli.guided.restore import command as restore
-from agent.cli.guided.restore.layout import Layout
-from agent.cli.guided.steps import Step
-from agent.cli.guided.unprotect import archive, data, destruction
-from agent.cli.guided.unprotect.inventory import Inventory
-from agent.executor.restore_gate import MARKER, WORK_DIRECTORY
-from agent.services.hosts import actions, directories, mirror_setup, removal, system
-from agent.services.hosts.messages import HostReport
+from agent.api.requests.hosts import HostReport
+from agent.backups.restore import command as restore
+from agent.backups.restore.layout import Layout
+from agent.executor.starts.restore_gate import MARKER, WORK_DIRECTORY
+from agent.guided.hosts import actions, directories, mirror_setup, removal, system, writers
+from agent.guided.outage import Outage
+from agent.guided.steps import Step
+from agent.protect import command as protect
+from agent.protect import tables
+from agent.protect.data import growth, migration, storage
+from agent.protect.inspection import application, discovery, preflight, trial
+from agent.protect.standbys import compared, reobservation
+from agent.protect.unprotect import archive, data, destruction
+from agent.protect.unprotect.inventory import Inventory
 from recovery_kits.contract import Check, Kit, Unanswered
 from recovery_kits.registry import kits
 from recovery_kits.systemd import guard

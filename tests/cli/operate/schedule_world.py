@@ -16,13 +16,14 @@ from types import SimpleNamespace
 import msgspec
 
 from agent.aws import AwsError, AwsFault
-from agent.cli.operate import snapshot_schedule, snapshot_volumes
-from agent.cli.operate.snapshot_catalogue import read_catalogue
-from agent.cli.operate.snapshot_verdicts import record_verdict
-from agent.cli.operate.snapshot_volumes import SnapshotError
+from agent.backups import schedule as snapshot_schedule
+from agent.backups import service as backups
+from agent.backups import volumes as snapshot_volumes
+from agent.backups.catalogue import read_catalogue
+from agent.backups.verdicts import record_verdict
+from agent.backups.volumes import SnapshotError
 from agent.config.load import parse
 from agent.core.enums import Phase
-from agent.services import backups
 from recovery_kits.contract import CommandFailed
 from recovery_kits.registry import kits
 from tests.cli.operate.snapshot_config import CONFIG, LINK

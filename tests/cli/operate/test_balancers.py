@@ -15,10 +15,10 @@ from msgspec import structs
 from agent.api.client import AgentClient
 from agent.api.errors import Unreachable
 from agent.api.reports import AnswerReport, TaskView, WholeStatus
+from agent.api.reports.pools import InstanceView
 from agent.cli.operate.balancers import PoolEntry, pools_page
-from agent.cli.ui.screen import Screen
 from agent.core.messages import AskKit
-from agent.pools.reports import InstanceView
+from agent.terminal.screen import Screen
 from tests.api.example_reports import status
 from tests.api.fake_agent import FakeAgent
 from tests.api.mirror_reports import kit_details
@@ -216,7 +216,10 @@ def test_drain_succeeds_while_standby_is_silent(
         return await original(asked)
 
     original = agent.command
-    with patch.object(agent, "command", command), patch("agent.api.routes.balancers.COMMAND_TIMEOUT_S", 0.5):
+    with (
+        patch.object(agent, "command", command),
+        patch("agent.server.routes.balancers.COMMAND_TIMEOUT_S", 0.5),
+    ):
         assert kage("drain", SECOND) == 0
     assert "db-02: the node did not respond in time" in capsys.readouterr().out
 

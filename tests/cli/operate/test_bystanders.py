@@ -15,7 +15,7 @@ import pytest
 
 from agent.cli.common import bystanders as warnings
 from agent.cli.main import main
-from agent.runtime import bystanders
+from agent.moves import bystanders
 from recovery_kits.linux.obstacles import StopScope
 from recovery_kits.sdk.bystanders import Bystander
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, resource_toml, simulate

@@ -13,11 +13,11 @@ import pytest
 from msgspec import structs
 
 from agent.api.reports import ClientPathView, MaintenanceView, PlanReport, PlanWanted
-from agent.cli.common import polling
-from agent.cli.operate import drill_runner, port_probe
 from agent.config.toml.host_port import HostPort
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import BringInService
+from agent.guided import drill_runner, port_probe
+from agent.terminal.waiting import polling
 from tests.api.example_reports import hierarchy, move_plan, resources, status
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage

@@ -10,8 +10,8 @@ import pytest
 from msgspec import structs
 
 from agent.api.reports import MaintenanceView, ResourceOnNode, WaitView
-from agent.api.views.quorum import VoteForecast
-from agent.cli.common import polling
+from agent.server.views.quorum import VoteForecast
+from agent.terminal.waiting import polling
 from tests.api.example_reports import TAGS, hierarchy, resources, status
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage
@@ -139,7 +139,7 @@ def test_leave_at_shutdown_extends_timeouts_while_local_resources_stop(
 ) -> None:
     notifications = list[str]()
     monkeypatch.setenv("SERVICE_RESULT", "success")
-    monkeypatch.setattr("agent.system.sd_notify.notify", notifications.append)
+    monkeypatch.setattr("agent.system.systemd.sd_notify.notify", notifications.append)
     tree = resources({TAGS[0]: ResourceOnNode(state="ISU", action="remove")})
     stopping = hierarchy("db-01", ("stopping", "stopped"), tree=tree)
     if awaits_dependents:

@@ -9,16 +9,16 @@ import json
 import pytest
 from msgspec import structs
 
-from agent.api.analysis.mirror_warnings import mirror_warnings
-from agent.api.analysis.replicas import mirrors_from_status
 from agent.api.reports import AnswerReport, CopyView, StatusReport
 from agent.api.reports.mirrors import MirrorOnNode, MirrorReport, read_details
 from agent.cli.ui.mirror import mirrors_page
-from agent.cli.ui.screen import Grid
 from agent.config.toml.typed import parse_rate
-from agent.core.durations import format_seconds
 from agent.core.messages import AskKit
+from agent.core.text.durations import format_seconds
+from agent.health.mirror_warnings import mirror_warnings
+from agent.health.replicas import mirrors_from_status
 from agent.system.sizes import format_bytes
+from agent.terminal.screen import Grid
 from tests.api.fake_agent import FakeAgent
 from tests.api.mirror_reports import (
     COPYING,

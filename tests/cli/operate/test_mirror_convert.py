@@ -8,9 +8,9 @@ import json
 import pytest
 
 from agent.api.reports import AnswerReport, StatusReport
-from agent.cli.common import polling
-from agent.cli.operate import mirror_jobs
 from agent.core.messages import AskKit
+from agent.guided import mirror_jobs
+from agent.terminal.waiting import polling
 from tests.api.fake_agent import FakeAgent
 from tests.api.mirror_reports import DISK, HELD, TAG, kit_details, lost_peer, mirrored, replica_view
 from tests.cli.conftest import Kage

@@ -11,10 +11,10 @@ import pytest
 from msgspec import structs
 
 from agent.api.reports import AnswerReport, StatusReport
-from agent.cli.common import polling
-from agent.cli.operate import mirror_jobs
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit, BringInService
+from agent.guided import mirror_jobs
+from agent.terminal.waiting import polling
 from tests.api.fake_agent import FakeAgent
 from tests.api.mirror_reports import TAG, kit_details, replica_view
 from tests.cli.conftest import Kage

@@ -7,8 +7,8 @@ import io
 import pytest
 
 from agent.api.reports import AnswerReport
-from agent.cli.common import polling
 from agent.core.messages import AskKit
+from agent.terminal.waiting import polling
 from tests.api.fake_agent import FakeAgent
 from tests.api.mirror_reports import DISK, TAG, kit_details, target_details
 from tests.cli.conftest import Kage

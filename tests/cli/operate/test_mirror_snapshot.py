@@ -15,9 +15,9 @@ import pytest
 from agent.api.client import AgentClient
 from agent.api.reports import StatusReport
 from agent.api.reports.mirrors import MirrorReport
+from agent.backups.service import BackupSchedule, PassReport
 from agent.cli.main import main
 from agent.process.runner import Runner
-from agent.services.backups import BackupSchedule, PassReport
 from tests.api.fake_agent import FakeAgent
 from tests.api.mirror_reports import (
     IN_SYNC,
@@ -99,7 +99,7 @@ def test_tagging_retries_until_ec2_finds_new_snapshot(
     times: int | None,
     kept: int,
 ) -> None:
-    monkeypatch.setattr("agent.cli.operate.snapshot_volumes.RETRY_DELAYS_S", (0.0, 0.0))
+    monkeypatch.setattr("agent.backups.volumes.RETRY_DELAYS_S", (0.0, 0.0))
     agent.statuses, unknown = [BOTH], "InvalidSnapshot.NotFound"
     aws_server.control.set_faults(
         Rule(operation="ec2:CreateTags", fault="error", status=400, code=unknown, left=times)
@@ -251,9 +251,7 @@ def test_agent_runs_a_pass_of_the_schedule_as_a_child_process(
 
     async def run_pass() -> tuple[str, str]:
         schedule = BackupSchedule(make_context("db-01"), Runner(tmp_path / "output"))
-        return await schedule._run(
-            100, "agent.cli.operate.snapshot_schedule", socket_path, "groupware", "lead"
-        )
+        return await schedule._run(100, "agent.backups.schedule", socket_path, "groupware", "lead")
 
     output, error = asyncio.run(run_pass())
     assert not error

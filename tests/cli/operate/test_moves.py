@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.api.reports.status import CopyView
-from agent.cli.common.moves import moved_to
+from agent.terminal.waiting.moves import moved_to
 from recovery_kits.contract import KitError
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, resource_toml, simulate
 from tests.support.virtual_cluster.devices import VirtualKit

@@ -7,10 +7,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from agent.cli.common.config_files import StandbyFile
+from agent.api.requests.files import Change, Difference, FileReport, FileState
 from agent.cli.main import main
 from agent.cli.operate import ready_files
-from agent.services.config_files.messages import Change, Difference, FileReport, FileState
+from agent.terminal.config_files import StandbyFile
 from tests.api.example_reports import hierarchy, status
 
 

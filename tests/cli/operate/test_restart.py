@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from agent.api.analysis.service_state import INTERRUPTED, is_planned, service_state
+from agent.health.service_state import INTERRUPTED, is_planned, service_state
 from recovery_kits.contract import KitError
 from tests.cli.operate.test_daily_commands import refusal, succeed
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, resource_toml, simulate

@@ -12,15 +12,15 @@ from unittest.mock import Mock
 import pytest
 from msgspec import structs
 
-from agent.api.analysis.goals import Goal, Observation, in_service_on, out_of_service
-from agent.api.analysis.verdict import with_verdicts
 from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport, ConditionView, HierarchyView, ResourceOnNode, WaitView
-from agent.cli.common import overtime, polling
-from agent.cli.common.goals import await_hierarchy, observe, recovered
-from agent.cli.common.moves import MoveWatcher, moved_to
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit, BringInService, Confirm, Recover, TakeOutOfService
+from agent.health.goals import Goal, Observation, in_service_on, out_of_service
+from agent.health.verdict import with_verdicts
+from agent.terminal.waiting import overtime, polling
+from agent.terminal.waiting.goals import await_hierarchy, observe, recovered
+from agent.terminal.waiting.moves import MoveWatcher, moved_to
 from tests.api.example_reports import hierarchy, resources, status
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage
@@ -240,7 +240,7 @@ def test_default_wait_continues_on_progress_but_not_on_failing_retries(
     on: dict[str, str],
     goes_on: bool,
 ) -> None:
-    monkeypatch.setattr("agent.cli.common.polling.IDLE_TIMEOUT_S", 0.25)
+    monkeypatch.setattr("agent.terminal.waiting.polling.IDLE_TIMEOUT_S", 0.25)
     starting = resources({"ip-vip": ResourceOnNode(state="OSU", action="restore", **on)})
     agent.statuses = [
         *[status(hierarchy(phases=("starting", "stopped"), tree=starting))] * 8,

@@ -8,9 +8,9 @@ import pytest
 from msgspec import structs
 
 from agent.api.reports import AnswerReport
+from agent.api.reports.pools import InstanceView, PoolShown
 from agent.core.messages import TakeOutOfService
-from agent.pools.reports import InstanceView, PoolShown
-from agent.pools.start_order import Together
+from agent.plan.pools.start_order import Together
 from tests.api.example_reports import hierarchy, resources, status
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage

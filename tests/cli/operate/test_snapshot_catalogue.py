@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli.operate import snapshot_catalogue
-from agent.cli.operate.snapshot_pruning import schedule_planner
-from agent.cli.operate.snapshot_retention import (
+from agent.backups import catalogue as snapshot_catalogue
+from agent.backups.pruning import schedule_planner
+from agent.backups.retention import (
     COPY_OF,
     HELD,
     HOLD,
@@ -24,7 +24,7 @@ from agent.cli.operate.snapshot_retention import (
     Snapshot,
     plan_retention,
 )
-from agent.cli.operate.snapshot_volumes import SnapshotError
+from agent.backups.volumes import SnapshotError
 from agent.config.load import parse
 from agent.config.tables import BackupTable
 from agent.config.toml.durations import DAY_MS

@@ -10,11 +10,11 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from agent.cli.guided.restore import command as restore
-from agent.cli.guided.steps import StepError
-from agent.cli.operate import snapshot_schedule
-from agent.cli.operate.snapshot_volumes import configured_volumes
+from agent.backups import schedule as snapshot_schedule
+from agent.backups.restore import command as restore
+from agent.backups.volumes import configured_volumes
 from agent.cli.setup import doctor
+from agent.guided.steps import StepError
 from recovery_kits.linux.disks import EBS_MODEL
 from tests.api.fake_agent import FakeAgent
 from tests.api.mirror_reports import IN_SYNC, TAG, kit_details, source_details, target_details

@@ -8,10 +8,10 @@ import json
 import msgspec
 import pytest
 
+from agent.backups.retention import TESTED, parse_time
+from agent.backups.verdicts import record_verdict, select_command
+from agent.backups.volumes import open_session
 from agent.cli.main import main
-from agent.cli.operate.snapshot_retention import TESTED, parse_time
-from agent.cli.operate.snapshot_verdicts import record_verdict, select_command
-from agent.cli.operate.snapshot_volumes import open_session
 from agent.config.load import load
 from recovery_kits.registry import kits
 from tests.aws_server import REGION, Rule, iam

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from agent.cli.operate.snapshot_retention import (
+from agent.backups.retention import (
     MIRROR,
     OTHER_MIRRORS,
     OTHER_VOLUMES,

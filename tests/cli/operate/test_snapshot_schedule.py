@@ -15,11 +15,12 @@ from botocore.exceptions import ClientError
 
 from agent.api.client import AgentClient
 from agent.aws.setup import new_session
+from agent.backups import catalogue
+from agent.backups import copies as snapshot_copies
+from agent.backups import schedule as snapshot_schedule
+from agent.backups.catalogue import read_catalogue
+from agent.backups.volumes import SnapshotError, open_session
 from agent.cli.main import main
-from agent.cli.operate import snapshot_catalogue as catalogue
-from agent.cli.operate import snapshot_copies, snapshot_schedule
-from agent.cli.operate.snapshot_catalogue import read_catalogue
-from agent.cli.operate.snapshot_volumes import SnapshotError, open_session
 from agent.config.load import load
 from recovery_kits.registry import kits
 from tests.aws_server import REGION, Rule, snapshots

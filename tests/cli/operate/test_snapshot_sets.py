@@ -13,8 +13,8 @@ import pytest
 
 from agent.api.client import AgentClient
 from agent.api.reports.mirrors import LegDetails, MirrorDetails, MirrorOnNode, MirrorReport
+from agent.backups.volumes import Ec2Snapshots
 from agent.cli.main import main
-from agent.cli.operate.snapshot_volumes import Ec2Snapshots
 from tests.aws_server import REGION, AwsServer
 from tests.aws_server.fixtures import aws_process, aws_server, only_loopback
 from tests.cli.operate.snapshot_config import CONFIG, LINK

@@ -23,7 +23,7 @@ CHAIN = (
 @pytest.fixture(autouse=True)
 def infrequent_polls(monkeypatch):
     """Poll less often, because the commands' requests take most of a simulation's time."""
-    monkeypatch.setattr("agent.cli.common.polling.POLL_INTERVAL_S", 0.7)
+    monkeypatch.setattr("agent.terminal.waiting.polling.POLL_INTERVAL_S", 0.7)
 
 
 def running(cluster):

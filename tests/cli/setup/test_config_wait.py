@@ -10,11 +10,11 @@ import pytest
 
 from agent.api.client import AgentClient
 from agent.api.reports import ChangeReport
-from agent.cli.common.config_changes import follow_change
 from agent.core.ids import NodeId
 from agent.reconfig.progress import ChangeResult
 from agent.reconfig.protocol import State
 from agent.runtime.request_status import Status
+from agent.terminal.waiting.config_changes import follow_change
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage
 

@@ -11,12 +11,12 @@ import pytest
 
 from agent.api.reports import DoctorReport, DoctorView
 from agent.aws.metadata import ENDPOINT_VARIABLE
-from agent.cli import exits
 from agent.cli.main import main
 from agent.cli.setup import doctor
 from agent.comm import keys
 from agent.doctor.checks import AWS_GROUPS, CHECKS
 from agent.doctor.contract import DoctorOutcome
+from agent.terminal import exits
 from tests.aws_server import AwsServer, MetadataServer, World
 from tests.aws_server.fixtures import aws_process, aws_server, only_loopback, world
 from tests.support.small_cluster import SCRIPT, cluster_toml

@@ -21,10 +21,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.cli.main import main
-from agent.cli.setup import join
-from agent.cli.setup.join_protocol import InvalidInvitationError, Invitation
 from agent.comm import keys
-from agent.system.instance_lock import lock_directories
+from agent.provision.exchange import join
+from agent.provision.exchange.join_protocol import InvalidInvitationError, Invitation
+from agent.system.files.instance_lock import lock_directories
 from tests.support.loopback import KAGE, ROOT, Loopback, loopback
 
 pytestmark = pytest.mark.slow
@@ -110,7 +110,7 @@ def test_dry_run_receives_no_key_and_leaves_invitation_valid(
     inviting: InviteProcess, new: NewHost, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr("agent.cli.setup.join.read_bundle", lambda *_: pytest.fail("the key was sent"))
+        patch.setattr("agent.provision.exchange.join.read_bundle", lambda *_: pytest.fail("the key was sent"))
         assert new.join(inviting.text, "--dry-run") == 0
     assert "[cluster]" in capsys.readouterr().out
     assert not new.home.exists()
@@ -214,7 +214,7 @@ def test_join_and_invite_suggest_sudo_on_permission_error(verb: tuple[str, ...],
     program = (  # Import everything first, because the other user may be unable to read the modules.
         "import os, sys, agent.cli.procedures.invite, agent.cli.procedures.join; "
         "from agent.cli import main; "
-        "agent.cli.parser.build_parser(); agent.cli.common.config_file.kits(); "
+        "agent.cli.parser.build_parser(); agent.terminal.config_file.kits(); "
         "os.geteuid() or os.seteuid(65534); sys.exit(main.main())"
     )
     done = subprocess.run(
@@ -249,7 +249,7 @@ def test_invitation_expires_at_maximum_lifetime_despite_longer_timeout(
 ) -> None:
     home = cluster.home
     places = ("--config", f"{home}/cluster.toml", "--socket", f"{home}/a/run/agent.sock")
-    monkeypatch.setattr("agent.cli.setup.invite.MAX_LIFETIME_MIN", 0.01)
+    monkeypatch.setattr("agent.provision.exchange.invite.MAX_LIFETIME_MIN", 0.01)
     monkeypatch.setattr(socket, "gethostname", lambda: "a")
     assert main(["node", "invite", "b", *places, "--state-dir", f"{home}/a/state", "--timeout", "24h"]) == 4
     assert "although --timeout is longer" in capsys.readouterr().err

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
-from agent.api.views.upgrade_plan import OLDEST_SUPPORTED_RELEASE, parse_release
 from agent.cli.common.upgrade_warnings import REQUIRED_ACTIONS
+from agent.server.views.upgrade_plan import OLDEST_SUPPORTED_RELEASE, parse_release
 from tests.api.example_reports import status
 from tests.machines.settings import overlay
 from tests.support.capabilities import ROOT as ROOT_USER

@@ -10,8 +10,8 @@ import pytest
 from msgspec import structs
 
 from agent.api.reports import StatusReport
-from agent.api.views.upgrade_plan import package_release
 from agent.config.additions import RELEASED_VERSIONS
+from agent.server.views.upgrade_plan import package_release
 from tests.api.example_reports import hierarchy, peer, status
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage

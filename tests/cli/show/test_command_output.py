@@ -11,14 +11,14 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from agent.api.analysis.health import with_health
 from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport, AuthorityView, PlanWanted, TimelineStep
 from agent.api.reports.evidence import Evidence
 from agent.cli.show.events import events_page
 from agent.cli.show.timeline import timelines_page
-from agent.cli.ui.plan import plan_page
-from agent.cli.ui.screen import render_plain
+from agent.health.health import with_health
+from agent.terminal.plan import plan_page
+from agent.terminal.screen import render_plain
 from tests.api.example_reports import event, hierarchy, status, timeline
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage

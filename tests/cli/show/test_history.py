@@ -15,7 +15,7 @@ from agent.api.reports import AvailabilityReport, AvailabilityView, SourceView, 
 from agent.cli.show.report import report_page
 from agent.cli.ui import times
 from agent.cli.ui.times import Moment, parse_moment, time_range
-from agent.core.durations import format_length
+from agent.core.text.durations import format_length
 from tests.api.example_reports import event
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage

@@ -12,13 +12,13 @@ import pytest
 from msgspec.structs import replace
 
 from agent.api.reports import ClientPathView, HierarchyView, ReadyView
-from agent.api.views.readiness import ready_view
-from agent.api.views.readiness_notes import find_port_notes
+from agent.api.reports.service_view import ServiceView
 from agent.cli.show.ready import ready_page
 from agent.core.ids import NodeId
-from agent.runtime.comparison.scope import Scope
-from agent.runtime.readiness import Shortfall, StandbyCheck
-from agent.system.service_view import ServiceView
+from agent.readiness.checker import Shortfall, StandbyCheck
+from agent.readiness.comparison.scope import Scope
+from agent.server.views.readiness import ready_view
+from agent.server.views.readiness_notes import find_port_notes
 from tests.api.example_reports import hierarchy, status
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage
@@ -136,7 +136,7 @@ def test_filtered_or_occupied_port_of_a_standby_is_a_note(monkeypatch, probe, er
         if error and host == "10.0.6.4":
             raise error
 
-    monkeypatch.setattr("agent.executor.port_checks.require_open_port", require_open_port)
+    monkeypatch.setattr("agent.executor.checks.port_checks.require_open_port", require_open_port)
     path = ClientPathView(tag="web", address="10.1.0.9:80", node=STANDBY, state=probe)
     view = make_ready_view([READY])
     report = status(replace(hierarchy(), client_paths=[path]))

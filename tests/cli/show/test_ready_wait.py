@@ -11,10 +11,10 @@ import pytest
 from agent.api.client import AgentClient
 from agent.api.errors import Unreachable
 from agent.api.reports.mirrors import LegDetails, MirrorDetails, MirrorOnNode, MirrorReport
-from agent.api.views.readiness import ready_view
-from agent.cli.common import polling
-from agent.runtime.readiness import StandbyCheck
-from agent.runtime.readiness_records import Shortfall
+from agent.readiness.checker import StandbyCheck
+from agent.readiness.records import Shortfall
+from agent.server.views.readiness import ready_view
+from agent.terminal.waiting import polling
 from tests.cli.show.test_ready import NOT_READY, READY, hierarchy, make_ready_view
 
 

@@ -9,8 +9,8 @@ import tomllib
 
 import pytest
 
-from agent.cli import exits
 from agent.cli.main import main
+from agent.terminal import exits
 from recovery_kits.registry import BUILT_IN
 from tests.support.capabilities import OCF_AGENTS, needs
 

@@ -10,9 +10,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from agent.cli import exits
 from agent.cli.main import main
 from agent.cli.tools import kit_try
+from agent.terminal import exits
 from tests.support.small_cluster import cluster_toml
 
 SCRIPT = """\

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.api.reports import TimelineReport
-from agent.core.phrases import message
+from agent.core.text.phrases import message
 from tests.api.example_reports import event
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage

@@ -7,8 +7,6 @@ import re
 import pytest
 from msgspec import structs
 
-from agent.api.analysis.goals import describe_actions
-from agent.api.analysis.verdict import with_verdicts
 from agent.api.reports import (
     ArbiterView,
     Counters,
@@ -20,8 +18,10 @@ from agent.api.reports import (
     StatusReport,
     WaitView,
 )
-from agent.cli.ui.screen import Page
 from agent.cli.ui.status import nodes_page, status_page, walk_tree
+from agent.health.goals import describe_actions
+from agent.health.verdict import with_verdicts
+from agent.terminal.screen import Page
 from tests.api.example_reports import hierarchy, path, peer, resources, status
 from tests.api.pool_reports import managed_pool
 from tests.api.verdict_cases import with_client_path

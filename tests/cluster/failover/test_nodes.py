@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.api.analysis.event_filter import MAX_LIMIT, HistoryQuery
+from agent.api.event_filter import MAX_LIMIT, HistoryQuery
 from tests.cluster.cluster import RESOURCE, TIMEOUT_S, Cluster, now_ms
 from tests.machines.lab import HIERARCHY, NODES
 from tests.support.messages import english, fields

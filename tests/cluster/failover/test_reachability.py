@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from agent.core.policy.reachability import STABLE_LEAD_MS
+from agent.core.policy.moves.reachability import STABLE_LEAD_MS
 from tests.cluster.cluster import RESOURCE, Cluster, now_ms
 from tests.cluster.failover.reachability import cut_off, wait_reached
 from tests.machines.load_balancers import BACKEND_PORT, BACKENDS, BALANCER_SETTINGS, Backends

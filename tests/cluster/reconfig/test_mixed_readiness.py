@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.services.config_files.messages import FileRequest
+from agent.api.requests.files import FileRequest
 from tests.cluster.cluster import TIMEOUT_S, Cluster
 from tests.machines.lab import HIERARCHY, NODES
 from tests.released.checkout import PREVIOUS_RELEASE

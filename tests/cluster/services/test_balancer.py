@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 
 import pytest
 
-from agent.api.analysis.event_filter import HistoryQuery
+from agent.api.event_filter import HistoryQuery
 from agent.api.reports.balancers import PoolMemberView
 from tests.cluster.cluster import LONG_DEAD_AFTER, TIMEOUT_S, Cluster, now_ms
 from tests.machines.client import now_s

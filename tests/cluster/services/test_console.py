@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from agent.api.analysis.event_filter import HistoryQuery
+from agent.api.event_filter import HistoryQuery
 from tests.cluster.cluster import GRANT_MS, TIMEOUT_S, Cluster
 from tests.cluster.consoles import FIRST_PORT, listens, running_consoles
 from tests.console.browser_pages import launch_browser, open_page

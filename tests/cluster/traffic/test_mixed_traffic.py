@@ -17,8 +17,8 @@ from pathlib import Path
 import psutil
 import pytest
 
+from agent.api.reports.pools import InstanceView
 from agent.config.toml.host_port import HostPort
-from agent.pools.reports import InstanceView
 from tests.cluster.traffic.clients import HOST_NAME, PAUSE_S, Session, Traffic
 from tests.kits.haproxy.certificate_files import make_pem
 from tests.kits.haproxy.clients import BackgroundClient

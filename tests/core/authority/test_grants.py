@@ -10,8 +10,8 @@ from hypothesis import strategies as some
 from agent.core.authority.lease import Lease
 from agent.core.authority.state import LeaseState, VoterState
 from agent.core.authority.voter import DRIFT_PERCENT, Voter, promise_duration_ms
-from agent.core.deadlines import Deadlines
 from agent.core.ids import HierarchyId, Instant, NodeId
+from agent.core.incremental.deadlines import Deadlines
 from agent.core.messages import VoteRecord
 
 NAME = HierarchyId("h")

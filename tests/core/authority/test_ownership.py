@@ -9,13 +9,13 @@ import pytest
 from agent.core.authority.contract import AuthorityStatus
 from agent.core.authority.liveness_based import LivenessBased
 from agent.core.authority.registers import after_reboot, after_release, after_takeover, is_newer
-from agent.core.deadlines import Deadlines
 from agent.core.effects import DurableState, Kind, Publish
 from agent.core.enums import Action
 from agent.core.events import Persisted
 from agent.core.ids import Instant, NodeId
+from agent.core.incremental.deadlines import Deadlines
 from agent.core.messages import Register
-from agent.core.policy.eligibility import ineligibility_reason
+from agent.core.policy.ownership.eligibility import ineligibility_reason
 from agent.core.state import OwnershipState
 from tests.core.reference import (
     CYDE,

@@ -13,7 +13,7 @@ from agent.core.enums import Quorum
 from agent.core.ids import NodeId, Tag
 from agent.core.messages import BringInService, Definition, Register
 from agent.core.model import Cluster, Limits, Resource, Thing
-from agent.core.policy.eligibility import ineligibility_reason
+from agent.core.policy.ownership.eligibility import ineligibility_reason
 from tests.core.reference import (
     GROUPWARE,
     A,

@@ -9,10 +9,10 @@ import itertools
 from agent.core.effects import Kind
 from agent.core.enums import Action, ResourceState
 from agent.core.events import Suspected
-from agent.core.ineligibility import describe_briefly
 from agent.core.messages import MAX_REASON_LENGTH, shorten_reason
 from agent.core.model import Heartbeat
-from agent.core.phrases import message
+from agent.core.text.ineligibility import describe_briefly
+from agent.core.text.phrases import message
 from tests.core.queries import ineligibility, notices_of_kind, resource_state, start_times
 from tests.core.reference import (
     CYDE,

@@ -10,7 +10,8 @@ import pytest
 
 from agent.core.enums import Holds, Quorum, Trust
 from agent.core.messages import BringInService, TakeOutOfService
-from agent.core.policy import generations, in_sync_set, vote_count
+from agent.core.policy import vote_count
+from agent.core.policy.replicas import generations, in_sync_set
 from agent.executor.replicas import InSyncSets
 from tests.core.reference import CYDE, FS, GROUPWARE, A, B, cluster, with_resource
 from tests.core.replicated import replicated, report_in_sync, running_mirror, trust_replica

@@ -11,7 +11,7 @@ import pytest
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Action, Quorum
 from agent.core.messages import BringInService
-from agent.core.policy import in_sync_set
+from agent.core.policy.replicas import in_sync_set
 from agent.core.state import Goal
 from tests.core.queries import ineligibility, notices_of_kind, start_times
 from tests.core.reference import CYDE, FS, GROUPWARE, A, B, C, bring_in_service, cluster, take_out_of_service

@@ -12,8 +12,8 @@ from agent.core.enums import GROWTH_REASON, Action, Quorum, ResourceState, Switc
 from agent.core.events import ClockRead
 from agent.core.ids import FOREVER, HierarchyId, Instant
 from agent.core.messages import BringInService, Maintain, Maintenance
-from agent.core.phrases import message
-from agent.core.policy.explanation import explain
+from agent.core.policy.ownership.explanation import explain
+from agent.core.text.phrases import message
 from tests.core.queries import notices_of_kind, resource_state, start_times
 from tests.core.reference import (
     CYDE,

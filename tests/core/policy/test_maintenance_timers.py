@@ -9,7 +9,7 @@ import pytest
 from agent.core.events import ClockRead, Event
 from agent.core.ids import NodeId
 from agent.core.messages import Maintain, Maintenance
-from agent.core.policy import maintenance, maintenance_timers
+from agent.core.policy.planned import maintenance, maintenance_timers
 from tests.core.reference import A, B, cluster
 from tests.simulated.machine import Agent, Machine
 from tests.simulated.world import World

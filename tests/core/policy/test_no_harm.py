@@ -11,7 +11,7 @@ from agent.core.effects import Kind
 from agent.core.enums import REMOVALS, Action, Quorum, ResourceState, Switchback
 from agent.core.messages import AskKit, Maintain, Maintenance
 from agent.core.model import Heartbeat
-from agent.core.policy.explanation import explain
+from agent.core.policy.ownership.explanation import explain
 from tests.core.queries import ineligibility, notices_of_kind, resource_state, start_times
 from tests.core.reference import (
     CYDE,

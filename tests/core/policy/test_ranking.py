@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from agent.core import ineligibility
 from agent.core.enums import Quorum, ReadinessState
 from agent.core.ids import NodeId
 from agent.core.messages import Register
-from agent.core.policy.move_rules import Cause
-from agent.core.policy.placement import Candidate, rank_candidates
+from agent.core.policy.moves.move_rules import Cause
+from agent.core.policy.ownership.placement import Candidate, rank_candidates
+from agent.core.text import ineligibility
 from agent.i18n import texts
 from tests.core.reference import GROUPWARE, A, B, C, cluster, groupware
 from tests.simulated.world import World

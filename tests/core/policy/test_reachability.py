@@ -11,8 +11,8 @@ from agent.core.enums import Action, Switchback
 from agent.core.events import ReachFound
 from agent.core.ids import NodeId
 from agent.core.messages import Maintain, Maintenance, ReachabilityReport
-from agent.core.policy.explanation import explain
-from agent.core.policy.reachability import STABLE_LEAD_MS
+from agent.core.policy.moves.reachability import STABLE_LEAD_MS
+from agent.core.policy.ownership.explanation import explain
 from tests.core.reference import CYDE, FS, GROUPWARE, A, B, C, bring_in_service, groupware, recover, running
 from tests.simulated.script import FAILS
 from tests.simulated.world import World

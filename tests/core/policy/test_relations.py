@@ -12,7 +12,7 @@ from agent.core.enums import Action, Quorum, Switchback
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import BringInService, Maintain, Maintenance, TakeOutOfService
 from agent.core.model import Hierarchy, Limits
-from agent.core.policy.explanation import explain
+from agent.core.policy.ownership.explanation import explain
 from tests.core.queries import notices_of_kind, start_times
 from tests.core.reference import A, B, C, chain, cluster
 from tests.simulated.script import HANGS, ScriptedResult

@@ -14,7 +14,7 @@ from itertools import product
 import pytest
 
 from agent.core.enums import Holds
-from agent.core.policy.replica_rules import Replica, ReplicaSet
+from agent.core.policy.replicas.replica_rules import Replica, ReplicaSet
 
 TAG, NAME = "mirror-dir1", "groupware"
 NODES = ("db-01", "db-02", "db-03")

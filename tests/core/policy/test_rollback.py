@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from agent.api.analysis.timeline import Releases, timelines
-from agent.api.views.events import event_view
 from agent.cli.show.timeline import timelines_page
 from agent.core.enums import Action, Switchback
 from agent.core.events import RollbackAssessed, SwitchbackCleared
 from agent.core.ids import NodeId
 from agent.core.model import Hierarchy, Limits
-from agent.core.policy.rollback import EARLY_TIMEOUT_MS
+from agent.core.policy.moves.rollback import EARLY_TIMEOUT_MS
+from agent.health.history.timeline import Releases, timelines
+from agent.server.views.events import event_view
 from agent.storage.notice_log import LoggedNotice
 from tests.core.reference import CYDE, GROUPWARE, IP, A, B, bring_in_service, groupware, running
 from tests.simulated.script import FAILS, UNANSWERED, ScriptedResult

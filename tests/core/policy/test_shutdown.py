@@ -7,7 +7,7 @@ import pytest
 from agent.core.effects import Kind
 from agent.core.enums import Action, OnShutdown
 from agent.core.ids import NodeId
-from agent.core.phrases import message
+from agent.core.text.phrases import message
 from tests.core.queries import notices_of_kind
 from tests.core.reference import (
     CHAIN,

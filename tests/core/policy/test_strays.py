@@ -10,7 +10,7 @@ import pytest
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Action, Outcome, Quorum, ResourceState
 from agent.core.ids import Instant, NodeId, Tag
-from agent.core.policy.explanation import explain
+from agent.core.policy.ownership.explanation import explain
 from agent.core.policy.strays import find_all
 from tests.core.policy.test_maintenance import maintain
 from tests.core.queries import ineligibility, notices_of_kind, resource_state, start_times

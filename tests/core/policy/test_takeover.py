@@ -12,7 +12,7 @@ from agent.core.blocker import Blocker
 from agent.core.enums import Quorum, Reason
 from agent.core.ids import FOREVER, NodeId
 from agent.core.model import Confirmation
-from agent.core.policy.takeover import evaluate
+from agent.core.policy.ownership.takeover import evaluate
 from tests.core.reference import GROUPWARE, A, B, C, cluster, groupware, running, take_out_of_service
 from tests.simulated.world import World
 

@@ -12,7 +12,7 @@ from ipaddress import ip_address
 import pytest
 
 from agent.core.enums import Health
-from agent.core.output import join_output
+from agent.core.text.output import join_output
 from recovery_kits.contract import Check, KitError, Site, WorksInPart
 from recovery_kits.databases.listeners import tcp_listeners
 from recovery_kits.postgresql.addresses import AddressChecker

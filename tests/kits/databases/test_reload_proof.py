@@ -7,7 +7,7 @@ import shutil
 import subprocess
 import time
 
-from agent.services.config_files.follow import loads
+from agent.readiness.follow import loads
 from tests.kits.databases.servers import Postgresql
 from tests.support.capabilities import program, require
 from tests.support.waiting import wait_until

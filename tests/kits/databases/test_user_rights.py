@@ -13,8 +13,8 @@ from agent.cli.common.database_directories import find_uncreated_directories
 from agent.config.load import parse
 from agent.core.ids import NodeId, Tag
 from agent.executor.factory import KitFactory
-from agent.executor.takeover import TakeoverVerifier
-from agent.system import tmpfiles
+from agent.executor.starts.takeover import TakeoverVerifier
+from agent.system.systemd import tmpfiles
 from recovery_kits.contract import Check, KitError
 from recovery_kits.databases.server import is_stock_directory
 from recovery_kits.databases.unit import ServerUnit
@@ -195,7 +195,7 @@ def test_existing_directory_is_reported_only_if_a_reboot_or_a_standby_lacks_it(
     postgresql.restore()
     assert count(f"/var/run/postgresql/new, {postgresql.folder}/new, {scene.closed}") == [0, 0]
     assert count(give(scene.home, postgresql.user)) == [0, 1]  # The plan cannot see the standbys.
-    monkeypatch.setattr("agent.executor.needed_directories.VOLATILE", scene.top)
+    monkeypatch.setattr("agent.executor.starts.needed_directories.VOLATILE", scene.top)
     assert count(scene.home) == [1, 1]
 
 

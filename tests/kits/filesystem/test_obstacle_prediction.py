@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from agent.system import procfs
+from agent.system.processes import procfs
 from recovery_kits.contract import Finding
 from recovery_kits.filesystem import applications, obstacles
 from recovery_kits.filesystem.namespaces import Propagation

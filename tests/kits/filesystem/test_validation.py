@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from agent.system import file_labels
+from agent.system.files import file_labels
 from recovery_kits.contract import Finding
 from recovery_kits.filesystem import FilesystemKit, kit, validation
 from recovery_kits.filesystem.device import FilesystemParameters

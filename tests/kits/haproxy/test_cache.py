@@ -25,7 +25,7 @@ import pytest
 from agent.config.schema.balancer_pools import Pool, PoolTable
 from agent.config.schema.rules import Rule, RuleTable
 from agent.config.toml.host_port import HostPort
-from agent.pools.drain import EXPORT, MERGE
+from agent.plan.pools.drain import EXPORT, MERGE
 from agent.process.runner import Runner
 from recovery_kits.contract import KitError, Site
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters

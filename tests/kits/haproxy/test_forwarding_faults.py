@@ -14,7 +14,7 @@ import pytest
 from agent.config.schema.balancer_pools import Pool, PoolTable
 from agent.core.effects import Kind
 from agent.core.ids import Tag
-from agent.pools.gateways import ClusterFacts, GatewayStatus
+from agent.plan.pools.gateways import ClusterFacts, GatewayStatus
 from agent.services.gateways import GatewayService
 from recovery_kits.contract import Check, KitError
 from recovery_kits.haproxy.forwarding import conntrack, pool

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from agent.api.analysis.gateway_totals import sum_gateways
 from agent.api.reports.balancers import ClassView, PoolDetails, PoolMemberView
 from agent.config.errors import ConfigError
 from agent.config.toml.host_port import HostPort
-from agent.pools.drain import Traffic
-from agent.pools.gateways import BackendTraffic, ClusterFacts, GatewayStatus, GatewayView, PoolStatus
+from agent.plan.pools.drain import Traffic
+from agent.plan.pools.gateways import BackendTraffic, ClusterFacts, GatewayStatus, GatewayView, PoolStatus
 from agent.process.runner import Runner
+from agent.server.gateway_totals import sum_gateways
 from recovery_kits.contract import Site
 from recovery_kits.haproxy.gateways import data_path
 from recovery_kits.haproxy.gateways.reports import REPORT_TTL_S, PeerReports

@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from agent.system.atomic_file import replace_file
+from agent.system.files.atomic_file import replace_file
 from recovery_kits.haproxy.overrides import ENDED, MAX_TOMBSTONES, Override, OverrideStore
 
 

@@ -16,8 +16,8 @@ from agent.config.schema.balancer_pools import Pool, PoolTable
 from agent.config.schema.request_classes import ClassTable, RequestClass
 from agent.config.toml.host_port import HostPort
 from agent.core.ids import NodeId, Tag
-from agent.core.output import join_output
-from agent.executor.preflight import with_location
+from agent.core.text.output import join_output
+from agent.executor.starts.preflight import with_location
 from recovery_kits.contract import Tools
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
 from recovery_kits.haproxy.classes import parse_counts

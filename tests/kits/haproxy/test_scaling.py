@@ -164,7 +164,7 @@ def test_scale_in_causes_no_client_errors(group: Group, agent: Agent) -> None:
             slow = clients.submit(http_get, group.at, "/slow", session)
             await run_until(kit.attend(), lambda: "/slow" in goes.requested_paths)
             with pytest.MonkeyPatch.context() as patch:
-                patch.setattr("agent.pools.drain.SESSION_IDLE_S", 0.2)
+                patch.setattr("agent.plan.pools.drain.SESSION_IDLE_S", 0.2)
                 await run_until(kit.attend(), group.polled())
                 assert group.has("app-01"), "a request is under way"
                 goes.may_respond.set()

@@ -15,7 +15,7 @@ from agent.config.load import parse
 from agent.config.redaction import redact
 from agent.core.ids import NodeId
 from agent.executor.factory import KitFactory
-from agent.executor.preflight import preflight_problems
+from agent.executor.starts.preflight import preflight_problems
 from recovery_kits.registry import kits
 from tests.api.example_reports import status
 from tests.support.capabilities import ROOT, program, require

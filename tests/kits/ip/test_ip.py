@@ -32,7 +32,7 @@ pytestmark = pytest.mark.slow
     [(1, "systemd", "systemd-networkd"), (1, "init", "init (process 1)"), (7, "ip", "ip (process 7)")],
 )
 def test_socket_that_systemd_has_created_belongs_to_networkd(monkeypatch, port, name, expected):
-    monkeypatch.setattr("agent.system.procfs.read_name", lambda _pid: name)
+    monkeypatch.setattr("agent.system.processes.procfs.read_name", lambda _pid: name)
     assert _describe_sender(port) == expected
 
 

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from agent.core.enums import Health
-from agent.system import procfs
+from agent.system.processes import procfs
 from recovery_kits.contract import KitError, Site
 from recovery_kits.lb_health import LbHealthKit, LbHealthParameters, processes
 from tests.support.fake_proc import format_stat

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from agent.core.ids import Tag
-from agent.executor.takeover import Expectations, TakeoverVerifier
+from agent.executor.starts.takeover import Expectations, TakeoverVerifier
 from recovery_kits.contract import CommandFailed, Finding
 from recovery_kits.linux import kernel, selinux
 from recovery_kits.linux.connections import check_reset_support

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from agent.system import procfs
+from agent.system.processes import procfs
 from recovery_kits.linux import sockets
 
 

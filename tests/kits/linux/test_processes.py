@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.system import procfs
+from agent.system.processes import procfs
 from recovery_kits.linux import processes
 from tests.support.fake_proc import format_stat
 

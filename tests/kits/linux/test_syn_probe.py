@@ -6,8 +6,8 @@ import socket
 
 import pytest
 
-from agent.cli.operate.port_probe import PortProbe
 from agent.config.toml.host_port import HostPort
+from agent.guided.port_probe import PortProbe
 from recovery_kits.linux.syn_probe import probe_port
 from tests.support.capabilities import RAW_SOCKETS, needs
 from tests.support.waiting import on_loop

@@ -9,8 +9,8 @@ from uuid import UUID
 
 import pytest
 
-from agent.services.hosts import mirror_setup
-from agent.services.hosts.messages import HostError
+from agent.api.requests.hosts import HostError
+from agent.guided.hosts import mirror_setup
 from recovery_kits.mirror import boot_assembly
 from recovery_kits.mirror.boot_assembly import PLACEHOLDER, boot_notes
 from recovery_kits.mirror.md.array import array_uuid

@@ -11,7 +11,7 @@ import pytest
 from agent.config.errors import BadParameter
 from agent.core.enums import Health
 from agent.core.model import Limits
-from agent.core.output import join_output
+from agent.core.text.output import join_output
 from agent.process.resource_cgroup import ResourceGroup
 from agent.process.runner import Runner
 from recovery_kits.contract import KitError, WorksInPart

@@ -14,7 +14,7 @@ import pytest
 from agent.aws import AwsError, AwsFault, AwsSession
 from agent.config.model import AwsSetup
 from agent.core.ids import Tag
-from agent.runtime.move_targets import MoveTargets
+from agent.moves.move_targets import MoveTargets
 from recovery_kits.aws import dry_run
 from recovery_kits.aws.errors import to_finding
 from recovery_kits.route.kit import RouteKit

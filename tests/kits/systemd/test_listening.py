@@ -12,8 +12,8 @@ from ipaddress import ip_address
 import pytest
 
 from agent.i18n import in_english
-from agent.system import procfs
 from agent.system.address_coverage import STARTUP_S
+from agent.system.processes import procfs
 from recovery_kits.linux import sockets
 from recovery_kits.systemd import listening
 from recovery_kits.systemd.unit import UnitStatus

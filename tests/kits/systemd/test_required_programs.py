@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from agent.system.programs import find_program
+from agent.system.processes.programs import find_program
 from recovery_kits.systemd.kit import SystemdKit, SystemdParameters
 from recovery_kits.testing import tools
 

@@ -30,7 +30,7 @@ NO_BUS = command_failure("systemctl", output="Failed to connect to bus: No such 
 def _installed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Put a dummy systemctl on the search path, because the test host may not have one."""
     (tmp_path / "systemctl").touch(0o755)
-    monkeypatch.setattr("agent.system.programs.PATH", str(tmp_path))
+    monkeypatch.setattr("agent.system.processes.programs.PATH", str(tmp_path))
 
 
 class FakeSystemctl:

@@ -13,15 +13,15 @@ from typing import Any
 
 from agent.arbiters import documents
 from agent.arbiters.contract import Record
-from agent.cli.setup.bundle import create_bundle
 from agent.comm.keys import Keyring
 from agent.config.load import load
 from agent.core.effects import DurableState
+from agent.pools.messages import DesiredState
+from agent.pools.replication import StateReplicator
+from agent.provision.exchange.bundle import create_bundle
 from agent.reconfig import active
 from agent.reconfig import history as versions
-from agent.services.drill_store import DrillStore
-from agent.services.pools.messages import DesiredState
-from agent.services.pools.replication import StateReplicator
+from agent.services.drills.store import DrillStore
 from agent.storage.state import Store
 from recovery_kits.registry import kits
 from tests.released.recorders.formats import encode_sample

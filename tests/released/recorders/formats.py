@@ -9,65 +9,61 @@ from typing import Any
 
 import msgspec
 
-from agent.api.incidents.ledger import Ledger
 from agent.api.reports import DrillReport
+from agent.api.reports.condition_view import ConditionView
+from agent.api.reports.operation_record import OperationRecord
+from agent.api.reports.pools import Order, PoolShown
+from agent.api.reports.run_record import RunRecord
+from agent.api.requests import follow as following
+from agent.api.requests.files import FileContent, FileReport, FileRequest, Manifest, ReturnedFile
+from agent.api.requests.hosts import GuidedRun, HostRecord, HostReport, HostRequest
 from agent.arbiters.cluster_identity import Fingerprints
 from agent.arbiters.contract import Record
-from agent.cli.guided.aws.record import RecordedItem
-from agent.cli.guided.protect.engines import Server
-from agent.cli.guided.protect.migration import Journal
-from agent.cli.guided.restore import exchange, staging
-from agent.cli.guided.unprotect.records import Handover
-from agent.cli.operate.snapshot_manifest import BackupManifest
+from agent.backups.manifest import BackupManifest
+from agent.backups.restore import exchange, staging
 from agent.comm import removal
 from agent.core.effects import DurableState
 from agent.core.messages import Register
 from agent.core.state import NodeState
 from agent.executor import standby_records
-from agent.pools.gateways import GatewayStatus
-from agent.pools.reports import Order, PoolShown
+from agent.guided.pinned_plan import PinnedPlan
+from agent.health.diagnosis.sharing import CauseList
+from agent.health.incidents.ledger import Ledger
+from agent.health.space.records import SpaceRecord
+from agent.moves import move_targets, stop_obstacles
+from agent.moves.blocked_ports import PortRequest
+from agent.moves.client_paths.verified import PathKey
+from agent.moves.operations.operation_lock import Holder
+from agent.plan.pools.gateways import GatewayStatus
+from agent.pools import messages, override_sync
+from agent.pools.hooks import HookRecord
+from agent.protect.data.migration import Journal
+from agent.protect.inspection.engines import Server
+from agent.protect.unprotect.records import Handover
+from agent.provision.aws.record import RecordedItem
+from agent.readiness import checker as readiness
+from agent.readiness import known_shortfalls, service_records
+from agent.readiness import records as readiness_records
+from agent.readiness.comparison import needs
+from agent.readiness.comparison.history import History, Sides
+from agent.readiness.comparison.selinux_settings import Settings
+from agent.readiness.comparison.upgrades import OriginQuery, Origins
+from agent.readiness.essentials import owner as essentials
+from agent.readiness.essentials import used_owner
+from agent.readiness.essentials.code import CodeTree
+from agent.readiness.essentials.observations import Observation
+from agent.readiness.files import search
+from agent.readiness.follow.staging import StagedSet
 from agent.reconfig import apply, forced_quorum
 from agent.reconfig.active import SavedConfig
 from agent.reconfig.history import PendingVersion, Version
-from agent.runtime import (
-    footprints,
-    known_shortfalls,
-    move_targets,
-    notice_replication,
-    readiness,
-    readiness_records,
-    result,
-    service_records,
-    stop_obstacles,
-    timer_stamps,
-)
-from agent.runtime.blocked_ports import PortRequest
-from agent.runtime.client_paths.verified import PathKey
-from agent.runtime.comparison import needs
-from agent.runtime.comparison.history import History, Sides
-from agent.runtime.comparison.selinux_settings import Settings
-from agent.runtime.comparison.upgrades import OriginQuery, Origins
-from agent.runtime.essentials import owner as essentials
-from agent.runtime.essentials import used_owner
-from agent.runtime.essentials.code import CodeTree
-from agent.runtime.essentials.observations import Observation
-from agent.services import approvals, drill_cleanup, drills, explain, inspection, sign_outs, topology, what_if
+from agent.runtime import approvals, footprints, notice_replication, result, timer_stamps
+from agent.server.backend import explain, inspection, sign_outs, topology
+from agent.services import what_if
 from agent.services.account.unused_routes import RoutedAddress
-from agent.services.config_files import search
-from agent.services.config_files.follow import messages as following
-from agent.services.config_files.follow.staging import StagedSet
-from agent.services.config_files.messages import FileContent, FileReport, FileRequest, Manifest, ReturnedFile
-from agent.services.diagnosis.sharing import CauseList
-from agent.services.hosts.messages import GuidedRun, HostRecord, HostReport, HostRequest
-from agent.services.pools import messages, override_sync
-from agent.services.pools.hooks import HookRecord
-from agent.services.space.records import SpaceRecord
+from agent.services.drills import cleanup as drill_cleanup
+from agent.services.drills import runner as drills
 from agent.storage.notice_log import LoggedNotice
-from agent.system.condition_view import ConditionView
-from agent.system.operation_lock import Holder
-from agent.system.operation_record import OperationRecord
-from agent.system.pinned_plan import PinnedPlan
-from agent.system.run_record import RunRecord
 from recovery_kits.container.kit import MainProcess
 from recovery_kits.haproxy import runtime_state
 from recovery_kits.haproxy.discovery import DiscoveredBackend

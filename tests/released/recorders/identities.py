@@ -11,8 +11,8 @@ from typing import Any
 from agent.config.load import parse
 from agent.core.enums import Reason
 from agent.core.ids import HierarchyId, NodeId
-from agent.services.approvals import task_number
-from agent.services.health_policies import PolicySubject
+from agent.pools.health_policies import PolicySubject
+from agent.runtime.approvals import task_number
 from recovery_kits.registry import kits
 
 CLUSTER = """

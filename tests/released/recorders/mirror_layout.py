@@ -8,9 +8,10 @@ from pathlib import Path
 from typing import Any
 from uuid import UUID
 
-from agent.cli.guided.restore import account, exchange
-from agent.cli.operate import snapshot_policy, snapshot_retention
-from agent.executor import restore_gate
+from agent.backups import policy as snapshot_policy
+from agent.backups import retention as snapshot_retention
+from agent.backups.restore import account, exchange
+from agent.executor.starts import restore_gate
 from recovery_kits.mirror.fine import ram, table
 from recovery_kits.mirror.md import blank_space, generation, geometry, host_note
 

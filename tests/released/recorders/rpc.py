@@ -19,9 +19,9 @@ from agent.comm.rpc import EMPTY, Method
 from agent.core.messages import Command, Forward, Message, Report, RpcRequest, RpcResponse
 from agent.reconfig.vote_need import VoteNeed
 from agent.runtime import notice_replication
-from agent.services import drill_store
 from agent.services.connections.flows import FLOWS, Flow, FlowUpdate
 from agent.services.connections.replication import CONNECTIONS, Connection, Update
+from agent.services.drills import store as drill_store
 from agent.storage.notice_log import LoggedNotice, encode_notice
 from tests.released.recorders.formats import FORMATS, encode_sample
 from tests.released.samples import filled, samples

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from agent.guided.hosts import removal
 from agent.services.account import unused_routes
 from agent.services.account.unused_routes import UnusedRoutes
-from agent.services.hosts import removal
 from recovery_kits.systemd import guard
 from tests.aws_server import World, throttle
 from tests.kits.route.harness import targets

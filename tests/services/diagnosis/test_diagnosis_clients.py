@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from agent.core.ids import Tag
-from agent.executor.probe import Probe
-from agent.services.diagnosis.findings import Findings, select_cause
-from agent.services.diagnosis.investigation import Investigator
+from agent.executor.checks.probe import Probe
+from agent.health.diagnosis.findings import Findings, select_cause
+from agent.health.diagnosis.investigation import Investigator
 from recovery_kits.contract import Check
 from recovery_kits.sdk.traces import Traces
 from tests.services.diagnosis.test_diagnosis_cluster import Application, application, list_causes

@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
-from agent.executor.probe import Probe, Symptom
-from agent.runtime.agent import Agent
-from agent.services.diagnosis import monitor
-from agent.services.space import gauge
+from agent.daemon.agent import Agent
+from agent.executor.checks.probe import Probe, Symptom
+from agent.health.diagnosis import monitor
+from agent.health.space import gauge
 from recovery_kits.contract import Check, CommandFailed, Storage
 from recovery_kits.filesystem.mounts import Mount
 from recovery_kits.sdk.traces import Traces

@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from agent.core.ids import Tag
-from agent.services.diagnosis import logs
-from agent.services.diagnosis.findings import Findings, select_cause
-from agent.services.diagnosis.investigation import Investigator, Subject
-from agent.services.space import gauge
-from agent.system import procfs
+from agent.health.diagnosis import logs
+from agent.health.diagnosis.findings import Findings, select_cause
+from agent.health.diagnosis.investigation import Investigator, Subject
+from agent.health.space import gauge
+from agent.system.processes import procfs
 from recovery_kits.contract import Storage
 from recovery_kits.sdk.traces import Traces
 from tests.services.diagnosis.test_diagnosis_cluster import (
@@ -112,7 +112,7 @@ def diagnose(
     monkeypatch.setattr(gauge, "read_mounts", lambda: parse_mountinfo(mounts))
     monkeypatch.setattr(gauge, "TIMEOUT_S", 600)
     for name, value in (("STEP_TIMEOUT_S", 600), ("JOURNAL_DELAY_S", 0), ("LATE_JOURNAL_DELAY_S", 0)):
-        monkeypatch.setattr(f"agent.services.diagnosis.investigation.{name}", value)
+        monkeypatch.setattr(f"agent.health.diagnosis.investigation.{name}", value)
     cluster: Any = SimpleNamespace(local_resource=lambda _tag: None)
     tag = Tag("web")
     storages = {tag: Storage(root=Path("/data"))}

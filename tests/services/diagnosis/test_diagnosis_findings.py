@@ -16,14 +16,14 @@ from typing import Any
 import pytest
 
 from agent.core.ids import Tag
+from agent.health.diagnosis import investigation, logs
+from agent.health.diagnosis.findings import Filesystem, Findings, select_cause
+from agent.health.diagnosis.investigation import Investigator, Subject
+from agent.health.diagnosis.logs import Period
+from agent.health.space import gauge
 from agent.process.runner import Runner
-from agent.services.diagnosis import investigation, logs
-from agent.services.diagnosis.findings import Filesystem, Findings, select_cause
-from agent.services.diagnosis.investigation import Investigator, Subject
-from agent.services.diagnosis.logs import Period
-from agent.services.space import gauge
-from agent.system import procfs
-from agent.system.free_space import Space
+from agent.system.files.free_space import Space
+from agent.system.processes import procfs
 from recovery_kits.filesystem.mounts import Mount
 from recovery_kits.sdk.traces import Traces
 

@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from agent.api.analysis.cause_text import cause_sentence, statement_text
-from agent.api.analysis.health import with_health
 from agent.api.reports.evidence import Evidence
-from agent.runtime.comparison.history import Verdict, read_files
-from agent.runtime.comparison.scope import Scope
-from agent.runtime.comparison.versions import Side
-from agent.services.config_files import disk
-from agent.services.config_files.follow.staging import Journal, describe_restore
-from agent.services.config_files.messages import Change
+from agent.api.requests.files import Change
+from agent.health.causes.cause_text import cause_sentence, statement_text
+from agent.health.health import with_health
+from agent.readiness.comparison.history import Verdict, read_files
+from agent.readiness.comparison.scope import Scope
+from agent.readiness.comparison.versions import Side
+from agent.readiness.files import disk
+from agent.readiness.follow.staging import Journal, describe_restore
 from tests.services.diagnosis.test_diagnosis_cluster import (
     NO_SPACE,
     TYPO,

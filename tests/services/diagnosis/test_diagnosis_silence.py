@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from agent.executor.probe import Probe, Symptom
-from agent.services.diagnosis.findings import Findings, select_cause
+from agent.executor.checks.probe import Probe, Symptom
+from agent.health.diagnosis.findings import Findings, select_cause
 from recovery_kits.contract import Check
 from tests.services.diagnosis.test_diagnosis_cluster import WEB, Application, application, list_causes
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, simulate

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from agent.api.analysis.cause_text import statement_text
-from agent.api.analysis.resource_causes import describe_diagnosis
+from agent.health.causes.cause_text import statement_text
+from agent.health.causes.resource_causes import describe_diagnosis
 from tests.api.analysis.test_causes import DATABASE, NODES, diagnosis
 from tests.api.example_reports import hierarchy
 

@@ -17,12 +17,12 @@ from agent.config.schema.balancer_pools import Pool, PoolTable
 from agent.core.enums import Phase
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import AskKit
-from agent.pools.drain import REQUEST_TIMEOUT_S, SESSION_TIMEOUT_S
-from agent.pools.model import InstanceState, Worker
-from agent.pools.state import PoolState
+from agent.plan.pools.drain import REQUEST_TIMEOUT_S, SESSION_TIMEOUT_S
+from agent.plan.pools.model import InstanceState, Worker
+from agent.plan.pools.state import PoolState
+from agent.pools import balancers
+from agent.pools.balancers import Balancers
 from agent.runtime.view import ClusterView
-from agent.services.pools import balancers
-from agent.services.pools.balancers import Balancers
 from tests.support.services import FakeClock, Unavailable, make_context
 
 SHOP, W1, W2 = HierarchyId("shop"), NodeId("w1"), NodeId("w2")

@@ -6,13 +6,13 @@ from dataclasses import replace
 
 import pytest
 
+from agent.api.reports.pools import Order
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Hierarchy
-from agent.core.phrases import Text, message
-from agent.pools.model import Mode, PoolSpec
-from agent.pools.reports import Order
-from agent.pools.state import PoolState, Roll, Step
-from agent.services.pools.commands import apply_command, progress
+from agent.core.text.phrases import Text, message
+from agent.plan.pools.model import Mode, PoolSpec
+from agent.plan.pools.state import PoolState, Roll, Step
+from agent.pools.commands import apply_command, progress
 from tests.support.messages import fields
 
 ONE, TWO, THREE = NODES = tuple(NodeId(f"app-0{i}") for i in (1, 2, 3))

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from agent.core.ids import NodeId
-from agent.pools.model import Mode
+from agent.plan.pools.model import Mode
 from tests.support.virtual_pools import WORKERS, PoolSimulation
 
 A = NodeId("a")

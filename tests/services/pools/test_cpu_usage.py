@@ -6,7 +6,7 @@ from collections import namedtuple
 
 import pytest
 
-from agent.services.pools import cpu_usage
+from agent.pools import cpu_usage
 
 Times = namedtuple("Times", "user nice system idle iowait irq softirq steal guest guest_nice")
 

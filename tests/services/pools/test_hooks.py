@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from agent.services.pools import hooks
-from agent.services.pools.hooks import HookRunner
-from agent.services.pools.messages import HookResult, UpdateHook
+from agent.pools import hooks
+from agent.pools.hooks import HookRunner
+from agent.pools.messages import HookResult, UpdateHook
 from recovery_kits.contract import CommandFailed
 from tests.support.services import make_context
 

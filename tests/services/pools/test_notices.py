@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from agent.api.reports.pools import Order
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Phase
 from agent.core.ids import NodeId
-from agent.pools.model import Mode
-from agent.pools.reports import Order
+from agent.plan.pools.model import Mode
 from tests.support.messages import english, shows
 from tests.support.virtual_pools import SHOP, WORKERS, PoolSimulation
 

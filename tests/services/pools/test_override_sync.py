@@ -15,9 +15,9 @@ from agent.comm.rpc import PeerRpc, PeerUnavailableError
 from agent.config.schema.balancer_pools import Pool, PoolTable
 from agent.config.toml.host_port import HostPort
 from agent.core.ids import NodeId, Tag
+from agent.pools import override_sync
+from agent.pools.override_sync import OverrideSync
 from agent.runtime.view import ClusterView
-from agent.services.pools import override_sync
-from agent.services.pools.override_sync import OverrideSync
 from recovery_kits.contract import Site
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
 from recovery_kits.testing import tools

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from agent.api.reports.pools import Order
 from agent.core.ids import NodeId
-from agent.pools.model import Mode
-from agent.pools.reports import Order
-from agent.services.pools.messages import AGREE
-from agent.system import document_file
+from agent.plan.pools.model import Mode
+from agent.pools.messages import AGREE
+from agent.storage import document_file
 from tests.support.messages import english, shows
 from tests.support.virtual_pools import SHOP, PoolSimulation
 

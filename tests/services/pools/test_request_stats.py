@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.services.pools.request_stats import MAX_IDLE_S, RequestStats
+from agent.pools.request_stats import MAX_IDLE_S, RequestStats
 from tests.kits.haproxy.test_weights_and_limits import Average
 
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from agent.api.reports.pools import Order
 from agent.core.ids import NodeId
-from agent.pools.model import Mode
-from agent.pools.reports import Order
+from agent.plan.pools.model import Mode
 from tests.support.virtual_pools import SHOP, VOTERS, PoolSimulation
 
 pytestmark = pytest.mark.slow

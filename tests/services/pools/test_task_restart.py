@@ -11,11 +11,11 @@ from typing import NoReturn
 import pytest
 
 from agent.core.ids import NodeId
-from agent.pools.model import Mode
+from agent.plan.pools.model import Mode
+from agent.pools.cpu_usage import CpuSampler
+from agent.pools.messages import Assignment, HookResult, UpdateHook, WorkerReport
+from agent.pools.worker import PoolWorker
 from agent.runtime.result import Result
-from agent.services.pools.cpu_usage import CpuSampler
-from agent.services.pools.messages import Assignment, HookResult, UpdateHook, WorkerReport
-from agent.services.pools.worker import PoolWorker
 from tests.support.services import NoConsumption, make_config, make_context
 from tests.support.virtual_pools import VOTERS, PoolSimulation
 from tests.support.waiting import on_loop, until

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
+from agent.api.reports.pools import Order
 from agent.config.schema.health import HealthSetup
 from agent.config.toml.time_window import parse_hours
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Phase
 from agent.core.ids import NodeId
-from agent.pools.health import Policy, PolicyMode
-from agent.pools.model import Mode
-from agent.pools.reports import Order
+from agent.plan.pools.health import Policy, PolicyMode
+from agent.plan.pools.model import Mode
 from tests.support.messages import english
 from tests.support.virtual_pools import DEAD_S, SHOP, START_S, WORKERS, PoolSimulation
 

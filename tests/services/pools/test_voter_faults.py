@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from agent.core.ids import NodeId
-from agent.pools.model import Mode
+from agent.plan.pools.model import Mode
 from tests.support.virtual_pools import VOTERS, PoolSimulation
 
 

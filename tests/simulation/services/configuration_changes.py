@@ -13,13 +13,13 @@ from collections.abc import Collection
 from contextlib import suppress
 from itertools import count
 
-from agent.cli import exits
 from agent.reconfig import protocol
 from agent.reconfig.apply import CATCH_UP_RETRY_S
 from agent.reconfig.drift import DRIFT_AFTER_S, DriftDetector
 from agent.reconfig.progress import ChangeResult
 from agent.reconfig.protocol import State
 from agent.runtime.request_status import Status
+from agent.terminal import exits
 from tests.simulation.services.registry import Patch, mutant, simulation
 from tests.support.virtual_cluster import (
     AgentGoneError,

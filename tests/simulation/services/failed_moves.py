@@ -6,7 +6,7 @@ import asyncio
 
 from agent.core.context import NodeContext
 from agent.core.ids import Instant
-from agent.core.policy import handover, move_backoff
+from agent.core.policy.moves import handover, move_backoff
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import NodeState
 from tests.simulation.services.layouts import Layout

@@ -7,8 +7,8 @@ from collections.abc import Coroutine
 from dataclasses import replace
 from typing import Any
 
-from agent.core.policy import departure
-from agent.runtime.agent import Agent
+from agent.core.policy.planned import departure
+from agent.daemon.agent import Agent
 from tests.simulation.services.layouts import Layout
 from tests.simulation.services.registry import Patch, mutant, simulation
 from tests.support.virtual_cluster import Host, VirtualCluster

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from agent.services.pools import replication
+from agent.pools import replication
 from tests.simulation.services.registry import Patch, mutant, simulation
 from tests.support.virtual_cluster import Host, VirtualCluster, cluster_toml
 

@@ -7,9 +7,9 @@ import asyncio
 import msgspec
 
 from agent.api.reports import PlanReport
-from agent.api.views import plan as plan_view
 from agent.core.authority.arbiter_vote import READ_INTERVAL_MS
 from agent.plan.incidents import AgentStops
+from agent.server.views import plan as plan_view
 from tests.simulation.services.layouts import Layout
 from tests.simulation.services.registry import Patch, mutant, simulation
 from tests.support.virtual_cluster import ARBITER, Host, VirtualCluster

@@ -14,7 +14,7 @@ from typing import Any, Literal, NamedTuple, TypeVar
 
 from agent.comm.keys import KEY_BYTES
 from agent.core.effects import Kind, Notice
-from agent.runtime.agent import Agent
+from agent.daemon.agent import Agent
 from tests.support.virtual_cluster.devices import ArbiterService
 from tests.support.virtual_cluster.host import Host
 from tests.support.virtual_cluster.kernel import PROCESS, Clock, Loop

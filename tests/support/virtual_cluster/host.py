@@ -14,18 +14,18 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
-from agent import daemon
-from agent.api.analysis.verdict import with_verdicts
 from agent.api.reports import StatusReport
-from agent.api.routes.backend import Backend
-from agent.api.views.services import Services
 from agent.arbiters.conditional import ConditionalArbiter
 from agent.arbiters.factory import call_timeout_s, max_call_timeout_s
 from agent.cli.main import main as kage_main
 from agent.core.ids import Instant, NodeId
-from agent.executor.port_checks import PortState
-from agent.runtime.agent import Agent
+from agent.daemon import main as daemon
+from agent.daemon.agent import Agent
+from agent.executor.checks.port_checks import PortState
+from agent.health.verdict import with_verdicts
 from agent.runtime.platform import Platform
+from agent.server.backend.backend import Backend
+from agent.server.views.services import Services
 from agent.storage.notice_log import LoggedNotice
 from tests.support.virtual_cluster.devices import ArbiterStore, GuardianClient, NoJournal
 from tests.support.virtual_cluster.kernel import Process, Program, current_process

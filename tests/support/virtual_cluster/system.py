@@ -23,14 +23,15 @@ from urllib.parse import unquote
 
 import psutil
 
-from agent.api import server
 from agent.api.client import AgentClient
-from agent.api.routes.backend import Backend
 from agent.api.transport.caller import caller_headers
 from agent.cli.operate import leave
 from agent.cli.setup import check
+from agent.daemon import composition
+from agent.health.space.gauge import BORROWED_DEVICES
 from agent.reconfig import file_watcher
-from agent.services.space.gauge import BORROWED_DEVICES
+from agent.server import main as server
+from agent.server.backend.backend import Backend
 from agent.system.blocking import BlockingRunner
 from recovery_kits.registry import GROUP, kits
 from tests.support.virtual_cluster.devices import VirtualKit
@@ -82,14 +83,14 @@ def virtual_system(cluster: VirtualCluster) -> Iterator[None]:
         "subprocess.Popen.__init__": forbid,
         "os.fork": forbid,
         "os.posix_spawn": forbid,
-        "agent.system.spawner._get_pool": forbid,
+        "agent.system.processes.spawner._get_pool": forbid,
     }
     # These parts of the product only adapt threads or Unix sockets, or inspect the operating system.
     adapters: list[tuple[object, str, object]] = [
         (BlockingRunner, "_start_thread", _start_blocking_call),
         (file_watcher, "ConfigWatch", _watch_file),
-        (server, "serve", _serve_api),
-        (server, "serve_console", lambda *_: asyncio.sleep(0)),
+        (composition, "serve", _serve_api),
+        (composition, "serve_console", lambda *_: asyncio.sleep(0)),
         (AgentClient, "_exchange", _exchange),
         (leave, "_is_stop_command", lambda: current_process().is_stop_command),
         (check, "run_host_checks", lambda *_: asyncio.sleep(0, ([], []))),

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.system import procfs
+from agent.system.processes import procfs
 from recovery_kits.mirror.server import processes as module
 from recovery_kits.mirror.server.processes import ServerProcess, find_server_processes
 from tests.kits.mirror.nbd_servers import NbdSandbox

@@ -1,0 +1,44 @@
+"""The form in which a node reports the calls that AWS denies or leaves unanswered.
+
+A failure travels among the node's conditions, with the state "healthy", so that an older reader ignores it.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from agent.api.reports.condition_view import ConditionView
+
+DENIED = "aws-denied"
+ROLE_DENIED = "aws-role-denied"  # The call has used, or tried to assume, another role than the node's.
+FORBIDDEN = "aws-forbidden"  # A service control policy has denied the call.
+NO_CREDENTIALS = "aws-no-credentials"
+UNREACHABLE = "aws-unreachable"
+THROTTLED = "aws-throttled"
+FAILING = "aws-failing"
+KINDS = (DENIED, ROLE_DENIED, FORBIDDEN, NO_CREDENTIALS, UNREACHABLE, THROTTLED, FAILING)
+ARBITER = "arbiter"  # The subject of all requests to the arbiter.
+
+
+class AccessFailure(NamedTuple):
+    """The last failure of one kind of call."""
+
+    kind: str  # One of `KINDS`.
+    subject: str
+    operation: str  # Empty if it is unknown.
+    code: str  # The error code.
+
+    def to_view(self, node: str) -> ConditionView:
+        """Return the failure as a condition of `node`."""
+        text = f"{self.operation}: {self.code}" if self.operation else self.code
+        phrase = {"id": "about", "what": self.operation, "why": self.code}
+        return ConditionView(
+            node=node, kind=self.kind, subject=self.subject, state="healthy", text=text, phrase=phrase
+        )
+
+    @classmethod
+    def from_view(cls, view: ConditionView) -> AccessFailure | None:
+        """Return the failure that a condition carries, or None if the condition is of another kind."""
+        if view.kind not in KINDS or view.phrase is None:
+            return None
+        return cls(view.kind, view.subject, str(view.phrase.get("what")), str(view.phrase.get("why")))

@@ -1,1 +1,0 @@
-"""`kage protect`: add a systemd service or a database to the running cluster."""

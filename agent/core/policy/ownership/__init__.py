@@ -1,0 +1,1 @@
+"""Decides which node starts a hierarchy that has no live owner. Start at `takeover`."""

@@ -1,0 +1,225 @@
+"""Reads what the journal and an application's log files hold about a period of time.
+
+Invariants:
+- Only child processes open the files, so a hung disk blocks no thread, and a cancellation ends the access.
+- No symbolic link to a log is followed, and a log whose path a user has chosen is read as that user
+  (`agent.system.files.user_paths`).
+- A line from before the period is never returned.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+
+from agent.decoding import decode_json
+from recovery_kits.contract import CommandFailed
+from recovery_kits.linux.users import as_user
+from recovery_kits.sdk.log_lines import MAX_LINES
+from recovery_kits.sdk.output import read_output
+
+Run = Callable[..., Awaitable[str]]
+
+LOG_ROOT = Path("/var/log")
+MAX_FILES = 3
+MAX_LISTED = 200  # Only this many of the newest files in the log directories are considered.
+TAIL_BYTES = 64 << 10
+# The MESSAGE_ID with which systemd reports that the kernel has killed a unit's process for lack of memory.
+_OOM_KILL_ID = "fe6faa94e7774663a0da52717891d8ef"
+_SPAWN_FAILED_ID = "641257651c1b4ec9a8624d7a40a9e1e7"  # systemd could not execute a unit's command.
+_FIELDS = "MESSAGE,MESSAGE_ID,PRIORITY,ERRNO,UNIT,UNIT_RESULT,COMMAND,EXIT_CODE,EXIT_STATUS"
+_NORMAL_ENDINGS = (("exited", "0"), ("exited", "143"), ("killed", "2"), ("killed", "15"))
+_KERNEL_OOM = re.compile(r"task_memcg=(?P<cgroup>[^,]+),task=(?P<task>.*?),pid=(?P<pid>\d+)")
+_ENDING = re.compile(r"(Main|Control) process exited, code=(exited|killed|dumped), status=(\d+)/(\w+)")
+_FIRST_OWN_STATUS = 200  # systemd's names for lower exit statuses, such as FAILURE, are only guesses.
+_TIME_OF_DAY = re.compile(r"(?<!\d)(\d\d?):(\d\d):(\d\d)(?![\d:])")
+_NOT_ERROR_LOG = re.compile(r"access|slow|audit|\.(?:\d+|gz|xz|zst)$")
+# Runs dd on the file $2 in the directory $1, unless a replaced directory gives it another inode than $3.
+_READ_SCRIPT = (
+    'cd -P "$1" && [ "$(stat -c %d:%i -- "$2")" = "$3" ] && name=$2 && shift 3 && exec dd if="./$name" "$@"'
+)
+_DAY_S = 86_400
+_ZONE_STEP_S = 900  # Every time zone's offset is a multiple of this.
+_WRITE_DELAY_S = 2  # The tolerated difference between a line's timestamp and the time of its write.
+
+
+class Period(NamedTuple):
+    """An interval of Unix time."""
+
+    since: float
+    until: float
+
+
+class Journal(NamedTuple):
+    """The journal's entries about some units."""
+
+    lines: list[
+        str
+    ]  # The output of the units' processes, and the errors with which systemd has started them.
+    out_of_memory: str = ""  # The unit that was killed for lack of memory.
+    exit: str = ""  # The last statement of systemd about a process that has ended abnormally.
+    is_killed: bool = False  # That process has received SIGKILL. `lines` begins afterwards.
+
+
+class KernelKill(NamedTuple):
+    """A process that the kernel has killed for lack of memory."""
+
+    program: str
+    pid: int
+    cgroup: str  # Without memory accounting for each unit, this is the group of a slice or of the host.
+
+    def concerns(self, cgroups: Collection[str], pids: Collection[int]) -> bool:
+        """Return whether the process was among `pids`, or in a group whose path has one of `cgroups`."""
+        return self.pid in pids or any(f"/{cgroup}/" in f"{self.cgroup}/" for cgroup in cgroups)
+
+
+async def read_journal(run: Run, selection: Sequence[str], period: Period) -> Journal:
+    """Return the entries that the arguments `selection` match. May raise CommandFailed or OSError."""
+    options = ("--output=json", f"--output-fields={_FIELDS}")
+    return parse_journal(await _run_journalctl(run, period, *options, *selection))
+
+
+def parse_journal(output: str) -> Journal:
+    """Parse the output of `journalctl --output=json`, and skip the entries that are damaged."""
+    journal = Journal([])
+    for row in output.split("\n"):
+        try:
+            entry = decode_json(row.encode(errors="replace"), type=dict[str, Any])
+        except msgspec.MsgspecError:
+            continue
+        text = _decode_field(entry.get("MESSAGE"))
+        unit = entry.get("UNIT")  # Only systemd's own entries have this field.
+        if text is None:
+            continue
+        ending = (entry.get("EXIT_CODE"), entry.get("EXIT_STATUS"))
+        if not isinstance(unit, str):
+            journal.lines.extend(text.split("\n"))
+        elif entry.get("MESSAGE_ID") == _SPAWN_FAILED_ID or (
+            "ERRNO" in entry and entry.get("PRIORITY") == "3"
+        ):
+            journal.lines.append(text)
+        elif entry.get("MESSAGE_ID") == _OOM_KILL_ID or entry.get("UNIT_RESULT") == "oom-kill":
+            journal = journal._replace(out_of_memory=unit)
+        elif ending == ("killed", "9"):
+            journal = journal._replace(lines=[], exit=_describe_ending(unit, text), is_killed=True)
+        elif ending[0] and ending not in _NORMAL_ENDINGS and entry.get("COMMAND") != "ExecStop":
+            journal = journal._replace(exit=_describe_ending(unit, text), is_killed=False)
+    return journal
+
+
+def _decode_field(value: object) -> str | None:
+    """Return the text of a field. The journal lists the bytes of one that has colours or is not UTF-8."""
+    if isinstance(value, list):
+        with suppress(TypeError, ValueError):
+            return bytes(value).decode(errors="replace")
+    return value if isinstance(value, str) else None
+
+
+def _describe_ending(unit: str, text: str) -> str:
+    """Return systemd's report about the end of a process as a sentence, or unchanged if it is unknown."""
+    if (found := _ENDING.search(text)) is None:
+        return text
+    role, code, status, name = found.groups()
+    process = f"the {role.lower()} process of {unit}"
+    if code != "exited":
+        return f"{process} was killed by SIG{name}"
+    return f"{process} exited with status {status}" + (
+        f" ({name})" if int(status) >= _FIRST_OWN_STATUS else ""
+    )
+
+
+async def list_kernel_kills(run: Run, period: Period) -> list[KernelKill]:
+    """Return the kills for lack of memory in the kernel's log. May raise CommandFailed or OSError."""
+    kills = _KERNEL_OOM.finditer(await _run_journalctl(run, period, "--dmesg", "--output=cat"))
+    return [KernelKill(kill["task"], int(kill["pid"]), kill["cgroup"]) for kill in kills]
+
+
+def list_log_locations(units: Sequence[str]) -> list[Path]:
+    """Return the files and directories in which distributions let the applications of `units` log."""
+    stems = [unit.rpartition(".")[0].partition("@")[0] for unit in units]
+    names = dict.fromkeys(name for stem in stems for name in (stem, stem.removesuffix("-server")) if name)
+    return [LOG_ROOT / f"{name}{suffix}" for name in names for suffix in ("", ".log")]
+
+
+async def read_files(
+    run: Run, locations: Sequence[Path], period: Period, units: Sequence[str], *, user: str = ""
+) -> list[str]:
+    """Return the lines of the period from the log files at or directly in `locations`.
+
+    If some files are named after the instance of a unit, the others belong to other instances. With `user`,
+    only that user's rights are used. Raise OSError if a program cannot be started.
+    """
+    try:
+        switch = await asyncio.to_thread(as_user, user) if user else ()
+    except KeyError:  # The account has been deleted.
+        return []
+    find = 'find "$@" -maxdepth 1 -type f -printf "%T@ %s %D:%i %p\\n" 2>/dev/null'
+    script = f"{find} | sort -n | tail -n {MAX_LISTED}"
+    listing = await read_output(run, *switch, "sh", "-c", script, "sh", *map(str, locations), env={})
+    rows = re.findall(r"(?m)^(\d+\.\d+) (\d+) (\d+:\d+) (/.*)$", listing)
+    inodes = {path: inode for _, _, inode, path in rows}
+    files = [(float(modified), int(size), path) for modified, size, _, path in rows]
+    files = [file for file in files if not _NOT_ERROR_LOG.search(Path(file[2]).name)]
+    instances = [found[1] for unit in units if (found := re.search(r"@(.+)\.", unit))]
+    own = [file for file in files if any(instance in Path(file[2]).name for instance in instances)]
+    lines = list[str]()
+    for modified, size, path in sorted(own or files)[-MAX_FILES:]:
+        if modified < period.since:
+            continue
+        skip = max(0, size - TAIL_BYTES)
+        options = ("iflag=nofollow,nonblock,skip_bytes,count_bytes", f"skip={skip}", f"count={size - skip}")
+        command = ("sh", "-c", _READ_SCRIPT, "sh", str(Path(path).parent), Path(path).name, inodes[path])
+        try:
+            tail = await read_output(run, *switch, *command, *options, "bs=64K", "status=none", env={})
+        except CommandFailed:  # The file has been rotated.
+            continue
+        lines += select_period(tail.split("\n")[1 if skip else 0 :], modified, period)
+    return lines
+
+
+def select_period(lines: Sequence[str], modified: float, period: Period) -> list[str]:
+    """Return the lines of a period from the end of a log file that was last written at the time `modified`.
+
+    The file's time dates its last timestamp, so neither the date's format nor the time zone has to be known.
+    A line without a timestamp belongs to the previous one. If the last write had no timestamp, only its last
+    line is known to be recent.
+    """
+    lines = [line for line in lines[-MAX_LINES:] if line.strip()]
+    stamps = [
+        (index, stamp) for index, line in enumerate(lines) if (stamp := _read_time_of_day(line)) is not None
+    ]
+    if not stamps:
+        return lines[-1:] if modified <= period.until else []
+    later = stamps[-1][1]
+    delay_s = (int(modified) - later) % _ZONE_STEP_S
+    if delay_s > _WRITE_DELAY_S:
+        return lines[-1:] if stamps[-1][0] < len(lines) - 1 and modified <= period.until else []
+    time = int(modified) - delay_s
+    start = len(lines)
+    end = len(lines)
+    for index, stamp in reversed(stamps):
+        # Concurrent writers can log slightly out of order.
+        time -= (later - stamp + _WRITE_DELAY_S) % _DAY_S - _WRITE_DELAY_S
+        later = stamp
+        if time < int(period.since):
+            break
+        start = index
+        if time > period.until:
+            end = index
+    return lines[start:end]
+
+
+def _read_time_of_day(line: str) -> int | None:
+    found = _TIME_OF_DAY.search(line[:60])
+    return None if found is None else int(found[1]) * 3_600 + int(found[2]) * 60 + int(found[3])
+
+
+async def _run_journalctl(run: Run, period: Period, *options: str) -> str:
+    limits = (f"--since=@{period.since:.3f}", f"--until=@{period.until:.3f}", f"--lines={MAX_LINES}")
+    return await read_output(run, "journalctl", "--quiet", "--no-pager", *limits, *options, env={})

@@ -1,0 +1,1 @@
+"""Derives the timeline of a move and the availability of a hierarchy from the event logs."""

@@ -1,0 +1,468 @@
+"""Computes a hierarchy's uptime, downtime and unobserved time from the event logs of all nodes.
+
+A node's own events give the hierarchy's state on that node while its agent was running. The `agent-started`
+event records since when no agent had been running, and the peers' `peer-lost` and `peer-left` events refine
+that time.
+
+Invariants:
+- Time that no agent observed counts as unknown, never as in service.
+- Time before a hierarchy was first in service counts as unknown, never as an outage.
+- Probes and stalls only turn uptime into an outage, so they never shorten one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import dropwhile, groupby, pairwise
+from operator import itemgetter
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from agent.api.reports import AvailabilityView, EventView, ResourceView, ServicePeriodView, SpanView
+from agent.core.text import legacy_text
+from agent.health.service_state import interrupts_service
+
+UP, FAILURE, PLANNED, UNKNOWN = "in-service", "failure", "planned", "unknown"
+OFF = "off"  # A per-node state: the node does not run the hierarchy, which is not a failure in itself.
+# Tolerance for the end of an agent's run: a power failure loses about the last 30 s of disk writes.
+RUN_END_TOLERANCE_S = 60.0
+_START_EVENTS = {"adopted", "in-service"}
+MAX_GAP_S = 1.0  # The first probes of an address start within this time after a hierarchy has started.
+_LASTING_FAULTS = {"client-path-failed", "writes-stalled"}
+# The other events end a fault, and may tell for how long it has lasted.
+_FAULT_EVENTS = {
+    *_LASTING_FAULTS,
+    "client-path-ok",
+    "client-path-dropped",
+    "writes-resumed",
+    "resource-failed",
+}
+_POOL_EVENTS = {"pool-down", "pool-up"}
+_STOP_EVENTS = {  # Events that start to stop a hierarchy, and the category of the downtime that follows.
+    "move-begun": PLANNED,
+    "failover-begun": FAILURE,
+    "ownership-lost": FAILURE,
+    "fencing-myself": FAILURE,
+    "out-of-service": FAILURE,  # Applies only if none of the events above came first.
+}
+
+Events = Mapping[str, Sequence[EventView]]  # By node, oldest first.
+_Key = tuple[object, ...]  # The node, the address or the kind, and the resource of a fault.
+_FaultChange = tuple[_Key, EventView | None]  # None ends all faults whose keys start with this one.
+
+
+class _AgentRun(NamedTuple):
+    """One run of a node's agent, from its start to its exit, with the events that it recorded."""
+
+    events: Sequence[EventView]
+    until: float | None  # End time of the run, or None if the agent is still running.
+    reason: str = ""  # The reason why the run ended.
+    lost: bool = False  # The peers declared the node lost.
+
+
+class _StateChange(NamedTuple):
+    """A change of a hierarchy's state on one node. The state applies from `time` until the next change."""
+
+    time: float
+    node: str
+    kind: str
+    reason: str = ""
+    alive: bool = True  # Whether the node's agent is running.
+
+
+class _Span(NamedTuple):
+    since: float
+    kind: str
+    reason: str
+    node: str = ""
+
+
+def availability(
+    hierarchy: str,
+    events: Events,
+    unreachable: Collection[str],
+    *,
+    since: float,
+    until: float,
+    tags: Collection[str] = (),
+    resources: Sequence[ResourceView] = (),
+) -> AvailabilityView:
+    """Compute the uptime, downtime and outages of a hierarchy between `since` and `until`.
+
+    `unreachable` lists the nodes whose latest events could not be fetched. `tags` lists the hierarchy's
+    resources, because the events of a load balancer's pools name only the resource. Without `resources`,
+    the failure of any resource counts as an outage.
+    """
+    runs = {node: list(_agent_runs(node, events, unreachable)) for node in events}
+    changes = [
+        change
+        for node in events
+        for change in _state_changes(hierarchy, tags, node, runs[node], resources=resources)
+    ]
+    pieces = _with_observations(_cluster_spans(changes), hierarchy, resources, runs)
+    if _includes_first_start(hierarchy, events):
+        pieces = dropwhile(lambda span: span.kind != UP, pieces)
+        before = "the hierarchy had not been in service yet"
+    else:
+        before = "no events are stored for this period"
+    spans = list(_span_views(pieces, before, since, until))
+    total_s = {kind: sum(span.length_s for span in spans if span.kind == kind) for kind in _KINDS}
+    known_s = sum(total_s[kind] for kind in (UP, FAILURE, PLANNED))
+    return AvailabilityView(
+        hierarchy=hierarchy,
+        percent=100 * total_s[UP] / known_s if known_s else None,
+        in_service_s=total_s[UP],
+        failure_s=total_s[FAILURE],
+        planned_s=total_s[PLANNED],
+        unknown_s=total_s[UNKNOWN],
+        spans=[span for span in spans if span.kind != UP],
+        periods=[
+            ServicePeriodView(node=span.node, since_time=span.since_time, until_time=span.until_time)
+            for span in spans
+            if span.kind == UP
+        ],
+    )
+
+
+_KINDS = (UP, FAILURE, PLANNED, UNKNOWN)
+
+
+def _includes_first_start(hierarchy: str, events: Events) -> bool:
+    """Return whether the events reach back to a time when the hierarchy had never been in service."""
+    starts = (
+        event
+        for log in events.values()
+        for event in log
+        if event.hierarchy == hierarchy and (event.kind in _START_EVENTS or event.reason == "first-start")
+    )
+    earliest = min(starts, key=lambda event: event.time, default=None)
+    if earliest is not None and earliest.reason == "first-start":
+        return True
+    # An operator's command, such as the creation of a mirror, may also start a hierarchy for the first time.
+    first_events = [log[0] for log in events.values() if log]
+    return bool(first_events) and all(map(_is_first_agent_start, first_events))
+
+
+def _is_first_agent_start(event: EventView) -> bool:
+    return event.kind == "agent-started" and event.took_ms is None
+
+
+def _agent_runs(node: str, events: Events, unreachable: Collection[str]) -> Iterator[_AgentRun]:
+    node_events = events[node]
+    starts = [index for index, event in enumerate(node_events) if event.kind == "agent-started" or not index]
+    for start, end in pairwise([*starts, len(node_events)]):
+        run_events, next_start = node_events[start:end], node_events[end] if end < len(node_events) else None
+        if next_start is None and node not in unreachable:
+            yield _AgentRun(run_events, None)
+            continue
+        until = max(run_events[-1].time, _silence_start(next_start) if next_start is not None else 0.0)
+        peer_event = _peer_report_of_exit(node, events, until - RUN_END_TOLERANCE_S, next_start)
+        if peer_event is None:
+            yield _AgentRun(run_events, until, f"no agent was running on {node}")
+        else:
+            yield _AgentRun(
+                run_events,
+                _silence_start(peer_event),
+                f"{node}: {peer_event.text}",
+                peer_event.kind == "peer-lost",
+            )
+
+
+def _silence_start(event: EventView) -> float:
+    """Return the start time of the heartbeat silence, agent downtime or stop that `event` reports."""
+    return event.time - (event.took_ms or 0) / 1_000
+
+
+def _peer_report_of_exit(
+    node: str, events: Events, since: float, next_start: EventView | None
+) -> EventView | None:
+    """Return the earliest event in which a peer reported that the agent on `node` was lost or had left.
+
+    Only events between `since` and the agent's next start are considered. Return None if there is none.
+    """
+    reports = []
+    for peer in events.keys() - {node}:
+        peer_events = (
+            event
+            for event in reversed(events[peer])
+            if event.peer == node
+            and event.kind in {"peer-lost", "peer-left", "peer-alive"}
+            and (next_start is None or event.time < next_start.time)
+        )
+        last = next(peer_events, None)
+        if last is not None and last.kind != "peer-alive" and last.time >= since:
+            reports.append(last)
+    return min(reports, key=_silence_start, default=None)
+
+
+def _state_changes(
+    hierarchy: str,
+    tags: Collection[str],
+    node: str,
+    runs: Sequence[_AgentRun],
+    *,
+    resources: Sequence[ResourceView],
+) -> Iterator[_StateChange]:
+    """Yield a hierarchy's state changes on one node, in time order unless the clock was changed."""
+    kind = UNKNOWN  # The hierarchy's state at the start of the next agent run.
+    for run, next_run in zip(runs, [*runs[1:], None], strict=False):
+        start = run.events[0]
+        # The host has rebooted since the previous run.
+        booted = start.took_ms is not None and start.at_ms <= start.took_ms
+        kind = OFF if booted or _is_first_agent_start(start) else kind
+        yield _StateChange(
+            start.time, node, kind, "the agent has not yet determined whether the hierarchy is running"
+        )
+        states, pools_down = _ResourceStates(resources), dict[tuple[str | None, str], str]()
+        for event in _defer_drained_moves(_hierarchy_events(hierarchy, run, tags)):
+            before = _as_served(kind, "", pools_down)[0]
+            _track_pools(event, pools_down)
+            new_kind, reason = states.apply(event, kind)
+            served, reason = _as_served(new_kind, reason, pools_down)
+            if served != before:
+                # A stop that no earlier event announced interrupted the service when it began.
+                is_unannounced = event.kind == "out-of-service" and before == UP
+                yield _StateChange(
+                    _silence_start(event) if is_unannounced else event.time, node, served, reason
+                )
+            kind = OFF if event.kind in _STOP_EVENTS else new_kind
+        if run.until is None:
+            return
+        if kind == OFF:
+            yield _StateChange(run.until, node, OFF, alive=False)
+            continue
+        kept_running = (
+            next_run is not None
+            and next((later.kind for later in _hierarchy_events(hierarchy, next_run)), "") == "adopted"
+        )
+        ended = run.lost and not kept_running
+        yield _StateChange(run.until, node, FAILURE if ended else UNKNOWN, run.reason, alive=False)
+        kind = OFF if ended else UNKNOWN
+
+
+def _defer_drained_moves(events: Iterable[EventView]) -> list[EventView]:
+    """Return `events` with the start of each move postponed until its drain ceased to serve clients."""
+    result, is_draining = list[EventView](), False
+    moves = list[int]()  # The positions in `result` of the move in progress and of its redirections.
+    reason = ""
+    for event in events:
+        if event.kind == "move-drain":
+            is_draining = (event.phrase or {}).get("id") == "move-drain-begun"
+            if not is_draining:
+                result.append(replace(event, kind="move-begun", text=reason or event.text))
+            while is_draining and moves:
+                del result[moves.pop()]
+        elif event.kind == "move-begun":
+            reason = event.text
+            if not is_draining:
+                moves.append(len(result))
+                result.append(event)
+        else:
+            result.append(event)
+            if event.kind in _START_EVENTS or event.kind in _STOP_EVENTS:
+                moves, is_draining = [], False
+    return result
+
+
+def _track_pools(event: EventView, pools_down: dict[tuple[str | None, str], str]) -> None:
+    """Update the alarm texts of the pools without a healthy backend, by resource tag and pool name."""
+    if event.kind in _STOP_EVENTS:
+        pools_down.clear()
+    elif event.kind in _POOL_EVENTS:
+        key = event.tag, (event.phrase or {}).get("pool") or legacy_text.pool_of_event(event.text)
+        if event.kind == "pool-down":
+            pools_down[key] = event.text
+        else:
+            pools_down.pop(key, None)
+
+
+def _as_served(kind: str, reason: str, pools_down: Mapping[tuple[str | None, str], str]) -> tuple[str, str]:
+    """Return a state and its reason as clients see it: a load balancer without backends has failed."""
+    return (FAILURE, next(iter(pools_down.values()))) if kind == UP and pools_down else (kind, reason)
+
+
+def _hierarchy_events(hierarchy: str, run: _AgentRun, tags: Collection[str] = ()) -> Iterator[EventView]:
+    """Return an agent run's events about a hierarchy, up to the time at which the run counts as ended."""
+    return (
+        event
+        for event in run.events
+        if (
+            event.hierarchy == hierarchy
+            or (event.hierarchy is None and event.kind == "fencing-myself")
+            or (event.kind in _POOL_EVENTS and event.tag in tags)
+        )
+        and event.time <= (run.until or event.time)
+    )
+
+
+class _ResourceStates:
+    """The resources of a hierarchy that have started or failed during one run of a node's agent."""
+
+    def __init__(self, resources: Sequence[ResourceView]) -> None:
+        self._resources, self._failed, self._started = resources, set[str](), set[str]()
+
+    def apply(self, event: EventView, kind: str) -> tuple[str, str]:
+        """Return the hierarchy's state on the node after `event`, with the reason. It was `kind` before."""
+        if event.kind in _START_EVENTS or event.kind in _STOP_EVENTS:
+            self._failed, self._started = set(), set()
+            if event.kind in _START_EVENTS:
+                return UP, ""
+            return (kind, "") if kind == OFF else (_STOP_EVENTS[event.kind], event.text)
+        if event.tag is None or not (event.kind == "resource-failed" or _is_repair(event)):
+            return kind, ""
+        was_interrupted = interrupts_service(self._resources, self._failed)
+        if _is_repair(event):
+            self._failed.discard(event.tag)
+            self._started.add(event.tag)
+        else:
+            self._failed.add(event.tag)
+        if interrupts_service(self._resources, self._failed):
+            category = PLANNED if event.severity == "info" else FAILURE  # Maintenance lowers the severity.
+            return (kind, "") if _is_repair(event) else (category, f"{event.tag}: {event.text}")
+        return UP if was_interrupted or self._has_started_in_part() else kind, ""
+
+    def _has_started_in_part(self) -> bool:
+        """Return whether a start lacks its `in-service` event only because optional resources failed."""
+        return bool(self._failed) and not interrupts_service(
+            self._resources, {resource.tag for resource in self._resources} - self._started
+        )
+
+
+def _is_repair(event: EventView) -> bool:
+    """Return whether `event` shows that its resource works again.
+
+    A failed resource that an operator stops and starts has no `resource-recovered` event.
+    """
+    is_restored = (event.kind, event.action, event.outcome) == ("action-finished", "restore", "ok")
+    return is_restored or event.kind == "resource-recovered"
+
+
+def _cluster_spans(changes: Sequence[_StateChange]) -> Iterator[_Span]:
+    """Combine the per-node state changes of a hierarchy into its cluster-wide state over time.
+
+    A hierarchy runs on one node at a time, so when it comes into service on one node it counts as stopped on
+    all others.
+    """
+    unseen = "no earlier events of the hierarchy are available"
+    by_node = {
+        change.node: _StateChange(0.0, change.node, UNKNOWN, f"{change.node}: {unseen}", alive=False)
+        for change in changes
+    }
+    down = _Span(0.0, FAILURE, "the hierarchy was not running when the agents started")
+    for time, simultaneous in groupby(sorted(changes, key=_change_time), key=_change_time):
+        for change in simultaneous:
+            settled = change.kind == UNKNOWN and by_node[change.node].kind == OFF
+            by_node[change.node] = change._replace(kind=OFF) if settled else change
+            if change.kind == UP:
+                others = {
+                    node: latest._replace(kind=OFF) for node, latest in by_node.items() if node != change.node
+                }
+                by_node = {change.node: change, **others}
+            elif change.kind in {FAILURE, PLANNED}:
+                down = _Span(time, change.kind, change.reason, change.node)
+        active = next((node for node, latest in by_node.items() if latest.kind == UP), None)
+        unknown_reason = next((latest.reason for latest in by_node.values() if latest.kind == UNKNOWN), None)
+        if active is not None:
+            yield _Span(time, UP, "", active)
+        elif unknown_reason is not None:
+            yield _Span(time, UNKNOWN, unknown_reason)
+        elif not any(latest.alive for latest in by_node.values()):
+            yield _Span(time, UNKNOWN, "no agent was running on any node")
+        else:
+            yield down._replace(since=time)
+
+
+def _with_observations(
+    spans: Iterable[_Span],
+    hierarchy: str,
+    resources: Sequence[ResourceView],
+    runs: Mapping[str, Sequence[_AgentRun]],
+) -> Iterator[_Span]:
+    """Turn the uptime in `spans` into an outage while a probe, a hung check or a write stall contradicts it.
+
+    Such a fault also ends when the agent that observed it exits.
+    """
+    steps: list[tuple[float, _Span | _FaultChange]] = [(span.since, span) for span in spans]
+    for node, node_runs in runs.items():
+        for run in node_runs:
+            steps += _fault_changes(hierarchy, {resource.tag for resource in resources}, run)
+            steps += [(run.until, ((node,), None))] if run.until is not None else []
+    current, faults = None, dict[_Key, EventView]()
+    for time, step in sorted(steps, key=itemgetter(0)):
+        if isinstance(step, _Span):
+            current = step
+        elif step[1] is not None:
+            faults[step[0]] = step[1]
+        else:
+            faults = {key: fault for key, fault in faults.items() if key[: len(step[0])] != step[0]}
+        if current is None:
+            continue
+        # Any node may probe an address, but only the owner's resources serve clients.
+        seen = {
+            str(key[-1]): fault
+            for key, fault in faults.items()
+            if fault.node == current.node or "path" in fault.kind
+        }
+        if current.kind == UP and interrupts_service(resources, seen):
+            tag, fault = seen.popitem()
+            reason = f"{tag}: {fault.text}" if fault.kind == "resource-failed" else fault.text
+            yield _Span(time, FAILURE, reason, current.node)
+        else:
+            yield current._replace(since=time)
+
+
+def _fault_changes(hierarchy: str, tags: set[str], run: _AgentRun) -> Iterator[tuple[float, _FaultChange]]:
+    for event in (event for event in run.events if event.time <= (run.until or event.time)):
+        if (event.kind, event.hierarchy) == ("out-of-service", hierarchy):
+            yield event.time, ((event.node, "writes"), None)
+        elif event.kind in _FAULT_EVENTS:
+            values, is_lasting = event.phrase or {}, event.kind in _LASTING_FAULTS
+            tag, onset = event.tag or values.get("tag"), find_onset(event.time, event.took_ms, values)
+            key = event.node, values.get("address", event.kind.partition("-")[0]), tag
+            if (event.hierarchy == hierarchy or tag in tags) and (is_lasting or onset < event.time):
+                yield onset, (key, event)
+            if not is_lasting:
+                yield event.time, (key, None)
+
+
+def find_onset(time: float, took_ms: int | None, phrase: Mapping[str, object] | None) -> float:
+    """Return the time at which the fault that an event reports at `time` was first observed."""
+    return time - (took_ms / 1_000 if took_ms else float(str((phrase or {}).get("seconds", 0))))
+
+
+def measure_outage_ms(view: AvailabilityView, since: float, until: float) -> int:
+    """Return the length of the outage that overlaps a period, including any that directly adjoin it."""
+    outages = [span for span in view.spans if span.kind != UNKNOWN]
+    start, end = since, until
+    for span in (*reversed(outages), *outages):
+        if span.since_time - MAX_GAP_S <= end and start <= span.since_time + span.length_s + MAX_GAP_S:
+            start, end = min(start, span.since_time), max(end, span.since_time + span.length_s)
+    return round((end - start) * 1_000)
+
+
+def _change_time(change: _StateChange) -> float:
+    return change.time
+
+
+def _span_views(spans: Iterable[_Span], before: str, since: float, until: float) -> Iterator[SpanView]:
+    """Merge consecutive spans of the same kind and clip them to the period from `since` to `until`.
+
+    A merged span keeps the reason of its first part. `before` explains the time before the first span.
+    """
+    pieces = [_Span(float("-inf"), UNKNOWN, before)]
+    for span in spans:
+        if span.kind != pieces[-1].kind or (span.kind == UP and span.node != pieces[-1].node):
+            pieces.append(span)
+    for piece, following in zip(pieces, [*pieces[1:], None], strict=True):
+        end = following.since if following is not None else None
+        length_s = min(until, end if end is not None else until) - max(since, piece.since)
+        if length_s > 0:
+            yield SpanView(
+                since_time=max(since, piece.since),
+                until_time=end,
+                length_s=length_s,
+                kind=piece.kind,
+                why=piece.reason,
+                node=piece.node,
+            )

@@ -1,0 +1,1 @@
+"""Gives the standbys an application's settings, and tests a takeover. Start at `preparation`."""

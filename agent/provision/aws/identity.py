@@ -1,0 +1,133 @@
+"""Finds out whether the AWS resources with a cluster's name belong to another cluster.
+
+`kage aws setup` may run before `kage init`, so it identifies a cluster by its VPC and its addresses. The
+agents compare `cluster.id` (`agent.arbiters.cluster_identity`), and so also refuse a cluster with the same
+addresses.
+
+Invariants:
+- A cluster that is already set up in its VPC is never refused, because it may need the command for a repair.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from ipaddress import ip_address
+
+from agent.arbiters.cluster_identity import ClusterFingerprint, Fingerprints, decode_fingerprints
+from agent.arbiters.conditional import PROBE_DOCUMENT
+from agent.aws.errors import UNAUTHORIZED_CODES
+from agent.config.model import Address
+from agent.guided.conventions import NewCluster, arbiter_table, route_table_tag
+from agent.guided.steps import StepError
+from agent.provision.aws.account import Account, AccountError
+from agent.provision.aws.discovery import Site
+from agent.provision.aws.traces import list_addresses
+from agent.system.text import shell_word
+from agent.terminal.output import print_error
+
+# The errors for a table that is missing, is no arbiter, or cannot be read with these credentials.
+_NO_EVIDENCE = frozenset({"ResourceNotFoundException", "ValidationException", *UNAUTHORIZED_CODES})
+
+
+def arbiter_users(account: Account, name: str) -> tuple[ClusterFingerprint, ...]:
+    """Return the clusters that are known to have used the arbiter. An empty result proves nothing."""
+    return _read_fingerprints(account, name).clusters
+
+
+def is_destroyed(account: Account, name: str) -> bool:
+    """Return whether `kage cluster destroy` has reached every node of every cluster that used the arbiter."""
+    users = arbiter_users(account, name)
+    return bool(users) and all(user.destroyed for user in users)
+
+
+def require_own(account: Account, site: Site, cluster: NewCluster) -> None:
+    """Raise StepError if a new cluster would share an arbiter or a policy with another cluster.
+
+    Only warn about nodes in the same VPC that no longer run, because a backup may be restored on new hosts.
+    """
+    name = cluster.name
+    hint = (
+        "choose another name for this cluster, here and in `kage init`. If the other cluster no longer "
+        f"exists, first run `kage aws teardown {shell_word(name)}`"
+    )
+    policies = dict(_read_policy_vpcs(account, site, name))
+    foreign = [
+        f"the policy kagemusha-{name} of the IAM role {role} belongs to another cluster, in {min(vpcs)}"
+        for role, vpcs in policies.items()
+        if vpcs and site.vpc not in vpcs
+    ]
+    has_tag = any(route_table_tag(name)[0] in table.tags for table in site.tables.values())
+    is_set_up = has_tag or len(foreign) < len(policies)
+    doubts: list[str] = []
+    if cluster.has_arbiter and not is_destroyed(account, name):
+        used = f"the DynamoDB table {arbiter_table(name)} is the arbiter of another cluster named {name}"
+        foreign += [f"{used}, in {vpc}" for vpc in _find_tagged_vpcs(account, name) if vpc != site.vpc]
+        fingerprints = _read_fingerprints(account, name)
+        if holder := fingerprints.current_holder:
+            addresses = _addresses(holder)
+            if addresses.isdisjoint(cluster.nodes.values()):
+                is_in_vpc = any(address in block for address in addresses for block in site.blocks)
+                (doubts if is_in_vpc else foreign).append(f"{used}, with the nodes {holder}")
+                is_new = not policies and _addresses(*fingerprints.clusters).isdisjoint(
+                    cluster.nodes.values()
+                )
+                if is_new and (running := _find_running(account, site, addresses)):
+                    raise StepError(
+                        f"{used}, which runs on {', '.join(running)}; nothing was changed",
+                        f"{hint}. To restore that cluster on new hosts, first stop its instances",
+                    )
+    if foreign and not is_set_up:
+        raise StepError(f"{foreign[0]}; nothing was changed", hint)
+    if problems := [*foreign, *doubts]:
+        print_error(f"warning: {problems[0]}", f"unless that is the same cluster, {hint}")
+
+
+def _addresses(*clusters: ClusterFingerprint) -> set[Address]:
+    return {ip_address(text) for cluster in clusters for known in cluster.nodes.values() for text in known}
+
+
+def _find_running(account: Account, site: Site, addresses: set[Address]) -> list[str]:
+    """Return the running instances, other than the site's hosts, that have one of the addresses."""
+    instances = account.instances({"vpc-id": [site.vpc], "instance-state-name": ["running"]})
+    own = {host.instance for host in (*site.nodes, *site.witnesses)}
+    return [
+        instance
+        for instance in sorted(instances.keys() - own)
+        if any(ip_address(address) in addresses for _, address in list_addresses(instances[instance]))
+    ]
+
+
+def _read_fingerprints(account: Account, name: str) -> Fingerprints:
+    key = {"id": {"S": f"{name}/{PROBE_DOCUMENT}"}}
+    try:
+        found = account.call(
+            "dynamodb", "GetItem", TableName=arbiter_table(name), Key=key, ConsistentRead=True
+        )
+    except AccountError as error:
+        if error.aws_code not in _NO_EVIDENCE:
+            raise
+        return Fingerprints()
+    return decode_fingerprints(found.get("Item", {}).get("document", {}).get("S", "").encode())
+
+
+def _read_policy_vpcs(account: Account, site: Site, name: str) -> Iterator[tuple[str, set[str]]]:
+    """Yield each role of the nodes that has the cluster's policy, and the VPCs that the policy names."""
+    for role in sorted({node.role for node in site.nodes if node.role}):
+        found = account.find(
+            "iam", "GetRolePolicy", "NoSuchEntity", RoleName=role, PolicyName=f"kagemusha-{name}"
+        )
+        if found:
+            yield role, set(re.findall(r":vpc/(vpc-\w+)", json.dumps(found["PolicyDocument"])))
+
+
+def _find_tagged_vpcs(account: Account, name: str) -> list[str]:
+    """Return the VPCs whose route tables have the tag of this name, provided that its arbiter exists."""
+    if not account.find(
+        "dynamodb", "DescribeTable", "ResourceNotFoundException", TableName=arbiter_table(name)
+    ):
+        return []
+    key, value = route_table_tag(name)
+    found = account.call("ec2", "DescribeRouteTables", Filters=[{"Name": f"tag:{key}", "Values": [value]}])
+    return sorted({table["VpcId"] for table in found["RouteTables"]})

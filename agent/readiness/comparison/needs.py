@@ -1,0 +1,268 @@
+"""The owner's side of a readiness check: collects the items, trees and fingerprints that a standby needs."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from agent.comm.rpc import Method, PeerRpc, json_of
+from agent.core.ids import HierarchyId, NodeId, Tag
+from agent.core.node import Node
+from agent.decoding import convert
+from agent.executor.starts.takeover import KIT_TIMEOUT_S, Expectations, TakeoverVerifier
+from agent.readiness.comparison.fingerprint import HostFacts
+from agent.readiness.comparison.links import DeployedLink, Deployment, compare_links, find_deployment
+from agent.readiness.comparison.scope import TREE, Scope
+from agent.readiness.comparison.selinux import SelinuxCheck
+from agent.readiness.comparison.spares import Copies, find_copies
+from agent.readiness.comparison.usage import is_required
+from agent.system.blocking import DiskRunner
+from recovery_kits.contract import Finding, Kit, ProvidesStorage, Same, VerifiesTakeover
+
+NEEDS_TIMEOUT_S = KIT_TIMEOUT_S + 10.0  # the time for the owner to return all that a standby needs
+COMPARE = "compare"  # the configuration key that lists additional files to compare
+USES = "uses"  # the subject of the findings about links
+DISK_TIMEOUT_S = 3.0
+ITEMS_TTL_S = 10.0  # the time for which `compared_items` reuses the items of a standby's check
+
+Kits = Callable[[], Mapping[Tag, Kit[Any]]]
+
+
+class Fingerprint(msgspec.Struct, frozen=True):
+    """The fingerprint of an item, such as a file or a user, on the owner of a hierarchy."""
+
+    about: str  # the tag of the resource that relies on the item, or the configuration key that lists it
+    kind: str
+    name: str
+    value: str
+    stays: bool = False  # whether the item belongs to the host, rather than to a disk that moves on failover
+
+    def item(self) -> Same:
+        """Return the item that this fingerprint describes, so that the standby can compute its own."""
+        return convert({"kind": self.kind, "name": self.name}, Same)
+
+
+class OwnerNeeds(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Everything that the owner of a hierarchy expects of a standby."""
+
+    fingerprints: list[Fingerprint]
+    expectations: dict[str, Expectations]  # by the resource's tag, or by `COMPARE`
+    extended_lease_ms: int  # the duration of the arbiter's extended lease, or 0 if there is none
+    tree_files: dict[str, str] | None = None  # the fingerprints below the directories in `compare`, by path
+    # The entries of `uses` that lie in an earlier release. The present one is compared as code.
+    superseded: list[str] = msgspec.field(default_factory=list)
+    links: list[DeployedLink] = msgspec.field(default_factory=list)
+    selinux: str = ""  # the digest of the SELinux settings
+    # An owner of 0.7.0 sends certificates by an earlier rule in `fingerprints`, and their true values here.
+    # A standby of 0.7.0 applies that earlier rule itself if this is None, so an owner sends an empty list.
+    corrections: list[Fingerprint] | None = None
+    copies: Copies | None = None  # None if no directory was listed
+
+    def current_fingerprints(self) -> list[Fingerprint]:
+        """Return `fingerprints` with the corrections applied."""
+        corrected = {(fact.about, fact.kind, fact.name): fact for fact in self.corrections or ()}
+        return [corrected.get((fact.about, fact.kind, fact.name), fact) for fact in self.fingerprints]
+
+
+# The request is the name of a hierarchy.
+GET_NEEDS = Method("takeover-needs", json_of(str), json_of(OwnerNeeds), NEEDS_TIMEOUT_S)
+
+
+class NeedsCollector:
+    """Determines what is compared for a hierarchy, and serves the owner's fingerprints to the standbys."""
+
+    def __init__(
+        self,
+        node: Node,
+        kits: Kits,
+        files: Callable[[HierarchyId], Sequence[Path]],
+        *,
+        facts: HostFacts,
+        verifier: TakeoverVerifier,
+        rpc: PeerRpc,
+        unverified_paths: Callable[[HierarchyId], Sequence[Path]],
+        may_differ: Callable[[HierarchyId], Sequence[Path]],
+        uses: Callable[[HierarchyId], Sequence[Path]],
+    ) -> None:
+        self._node = node
+        self._kits = kits
+        self._files = files
+        self._facts = facts
+        self._verifier = verifier
+        self._unverified_paths = unverified_paths
+        self._may_differ = may_differ
+        self._uses = uses
+        self._disk = DiskRunner(DISK_TIMEOUT_S)
+        self._deployments = dict[str, Deployment]()
+        self._notes: Mapping[HierarchyId, Sequence[Finding]] = {}
+        self._served = dict[str, tuple[float, list[Same]]]()
+        # Returns the files of a hierarchy that have been the same on two nodes. The history replaces it.
+        self.list_agreed: Callable[[HierarchyId], Awaitable[Collection[str]]] = lambda _: asyncio.sleep(0, ())
+        self._read_backups = dict[str, list[str]]()
+        self.selinux = SelinuxCheck(node, rpc)
+        rpc.register(GET_NEEDS, self._handle_needs_request)
+
+    def tags(self, name: str) -> list[Tag]:
+        """Return the tags of a hierarchy's resources."""
+        hierarchies = self._node.state.cluster.hierarchies
+        return [resource.tag for spec in hierarchies if spec.name == name for resource in spec.resources]
+
+    def scope(self, name: str) -> Scope:
+        """Return what the comparison of a hierarchy's files excludes."""
+        moving = [kit.storage().root for kit in self._kits().values() if isinstance(kit, ProvidesStorage)]
+        return Scope(self._may_differ(HierarchyId(name)), moving)
+
+    def trees(self, name: HierarchyId) -> list[Path]:
+        """Return the entries whose files are compared by their contents, and their links by their targets."""
+        trees = [entry for entry in self._files(name) if entry.name == TREE]
+        return [*trees, *filter(is_required, self._uses(name))]
+
+    async def find_copies(
+        self,
+        name: HierarchyId,
+        files: Collection[str],
+        named: Collection[str],
+        *,
+        agreed: Collection[str] = (),
+        on_owner: Collection[str] = (),
+    ) -> Copies:
+        """Return this node's copies among the `files` of `trees`. `named` has the single files that count.
+
+        A standby passes the owner's backups as `on_owner`.
+        """
+        entries = [*self.trees(name), *map(Path, named)]
+        scope = self.scope(name)
+        copies = await self._disk.run(lambda: find_copies({*files, *named}, entries, agreed, scope))
+        self._read_backups[name] = [path for path in copies.list_included_backups() if path not in on_owner]
+        return copies
+
+    def read_backups(self, name: HierarchyId) -> list[str]:
+        """Return the backups that the settings included at the last check, and that a manifest must list.
+
+        A standby omits those that the owner has. If the owner's manifest left out such a file, the file would
+        seem to exist only on the standby.
+        """
+        return self._read_backups.get(name, [])
+
+    def set_notes(self, notes: Mapping[HierarchyId, Sequence[Finding]]) -> None:
+        """Replace the notes about this owner's data, which every standby's check repeats."""
+        self._notes = notes
+
+    def current_uses(self, name: HierarchyId) -> list[Path]:
+        """Return, on the owner, the entries of `uses` and their links as of the last `compared_items`."""
+        deployment = self._deployments.get(name, Deployment())
+        return [*deployment.translate(self._uses(name)), *(Path(link.path) for link in deployment.links)]
+
+    async def compared_items(self, name: str) -> list[Same]:
+        """Return, on the owner, the single items that the standbys compare."""
+        if name not in self._served or time.monotonic() - self._served[name][0] > ITEMS_TTL_S:
+            await self._handle_needs_request(name)
+        return self._served[name][1]
+
+    async def compare_links(self, needs: OwnerNeeds, owner: NodeId) -> list[tuple[str, Finding]]:
+        """Return, on a standby, the links that lead elsewhere than on the owner."""
+        if not needs.links:
+            return []
+        try:
+            found = await self._disk.run(lambda: compare_links(needs.links, owner, self._node.state.me))
+        except OSError as error:
+            found = [unreadable_tree(error, "this standby")]
+        return [(USES, finding) for finding in found]
+
+    async def _handle_needs_request(self, name: str) -> OwnerNeeds:
+        """Handle a standby's request for everything that it needs to take over the hierarchy `name`."""
+        cluster, kits, hierarchy = self._node.state.cluster, self._kits(), HierarchyId(name)
+        tags, unverified = (
+            [tag for tag in self.tags(name) if tag in kits],
+            self._unverified_paths(hierarchy),
+        )
+        results = await asyncio.gather(
+            *(self._verifier.collect(cluster, kits, tag, unverified) for tag in tags)
+        )
+        collected: dict[str, tuple[Expectations, list[Same]]] = dict(zip(tags, results, strict=True))
+        expectations = {about: expected for about, (expected, _) in collected.items()}
+        items = [(COMPARE, Same("file", str(path))) for path in self._files(hierarchy) if path.name != TREE]
+        items += [(about, item) for about, (_, kit_items) in collected.items() for item in kit_items]
+        scope, fingerprints, tree_files = self.scope(name), list[Fingerprint](), None
+        items = [(about, item) for about, item in items if not scope.accepts(item.name)]
+        self._served[name] = time.monotonic(), [item for _, item in items]
+        deployment = Deployment()
+        copies = None
+        try:
+            if trees := self.trees(hierarchy):
+                tree_files = await self._facts.tree_fingerprints(trees, scope)
+                named = [item.name for _, item in items if item.kind == "file"]
+                agreed = await self.list_agreed(hierarchy)
+                copies = await self.find_copies(hierarchy, tree_files, named, agreed=agreed)
+            settings = [*(item.name for _, item in items if item.kind == "file"), *(tree_files or ())]
+            deployment = await self._find_deployment(hierarchy, settings, scope)
+        except OSError as error:
+            expectations[COMPARE] = Expectations([unreadable_tree(error, self._node.state.me)])
+        self._deployments[name] = deployment
+        known = {item.name for _, item in items} | set(tree_files or ())
+        links = [link for link in deployment.links if link.path not in known]
+        values = await self._facts.fingerprints((item for _, item in items), scope)
+        for about, item in items:
+            if item in values:
+                # The items of a kit that verifies its takeover are known not to move with the service.
+                stays = isinstance(kits.get(Tag(about)), VerifiesTakeover) or await self._facts.is_host_local(
+                    item
+                )
+                fingerprints.append(Fingerprint(about, item.kind, item.name, values[item], stays))
+            else:
+                finding = doubt(f"cannot read the {item.kind} {item.name} on {self._node.state.me}")
+                expectations.setdefault(about, Expectations()).findings.append(finding)
+        if notes := self._notes.get(hierarchy):
+            expectations.setdefault(COMPARE, Expectations()).findings.extend(notes)
+        lease_ms = _extended_lease_ms(self._node, hierarchy)
+        superseded = list(map(str, deployment.successors))
+        selinux = await self.selinux.compute_digest()
+        return OwnerNeeds(
+            fingerprints,
+            expectations,
+            lease_ms,
+            tree_files,
+            superseded,
+            links,
+            selinux,
+            corrections=[],
+            copies=copies,
+        )
+
+    async def _find_deployment(self, name: HierarchyId, settings: Sequence[str], scope: Scope) -> Deployment:
+        """Resolve the links that a hierarchy's units and settings name. May raise OSError."""
+        if not settings:
+            return Deployment()
+        instances = {
+            match[1]
+            for spec in self._node.state.cluster.hierarchies
+            if spec.name == name
+            for resource in spec.resources
+            for thing in resource.touches
+            if (match := re.fullmatch(r"unit .*@(.+)\.\w+", thing.name))
+        }
+        uses = self._uses(name)
+        return await self._disk.run(lambda: find_deployment(map(Path, settings), uses, scope, instances))
+
+
+def _extended_lease_ms(node: Node, name: HierarchyId) -> int:
+    """Return how long a candidate would wait for the arbiter's extended lease, or 0 if there is none."""
+    election = node.state.quorum.seats.get(name)
+    record = election.arbiter.record if election is not None else None
+    return record.runs_ms if record is not None and record.long else 0
+
+
+def doubt(problem: str) -> Finding:
+    """Return a finding that makes a check inconclusive."""
+    return Finding(problem, "", certain=False)
+
+
+def unreadable_tree(error: OSError, where: str) -> Finding:
+    """Return the finding for a compared directory that cannot be read on the node `where`."""
+    return doubt(f"cannot read {error.filename or 'the compared directories'} on {where}: {error.strerror}")

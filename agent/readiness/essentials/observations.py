@@ -1,0 +1,124 @@
+"""The stored record of the files that `kage protect` has seen a hierarchy's units use. The functions block.
+
+Invariants:
+- The record has no file from a directory for temporary files, caches or logs.
+- A later observation of the same protected application only adds to the record.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from functools import cache
+from itertools import islice
+from pathlib import Path
+
+import msgspec
+
+from agent.readiness.comparison.scope import Scope, is_distributed
+from agent.readiness.comparison.usage import MAX_OBSERVED_FILES
+from agent.storage.documents import read_document
+from agent.storage.stores import StoreKind
+from agent.system.files.atomic_file import replace_file
+from agent.system.text import is_nameable
+
+MAX_SEARCHED_LINKS = 1_000  # The number of entries in one directory.
+_UNPACKED = (".war", ".ear")  # A server unpacks these archives beside themselves.
+_VERSION = re.compile(r"[-_.]?\d+")
+_SCRATCH = re.compile(r"^/(dev|proc|sys)/|/(\.?caches?|te?mp|logs?)/")
+_BYPRODUCT = re.compile(r"^/run/|\.(cache|te?mp|pid|lock|log([.-]\d[^/]*)?)$")
+
+
+class Observation(msgspec.Struct, frozen=True, kw_only=True):
+    """The files that a hierarchy's units have used outside the replicated data."""
+
+    since: float = 0.0  # The time at which the application was protected, or 0 if that is unknown.
+    units: list[str] = []
+    read: list[str] = []
+    written: list[str] = []  # The units have changed these, or have opened them for writing.
+
+    def merge(self, other: Observation) -> Observation:
+        """Return the union of two records, or the later one if they describe different applications."""
+        if self.since and other.since and self.since != other.since:
+            return max(self, other, key=lambda record: record.since)
+        written = {*self.written, *other.written}
+        return Observation(
+            since=max(self.since, other.since),
+            units=sorted({*self.units, *other.units}),
+            read=sorted({*self.read, *other.read} - written)[:MAX_OBSERVED_FILES],
+            written=sorted(written)[:MAX_OBSERVED_FILES],
+        )
+
+
+def load_observation(state_dir: Path, name: str) -> Observation:
+    """Return this node's record of a hierarchy, which may be empty. May raise OSError."""
+    return (
+        read_document(StoreKind.OBSERVATION, _locate(state_dir, name), Observation).content or Observation()
+    )
+
+
+def extend_observation(state_dir: Path, name: str, addition: Observation) -> Observation:
+    """Merge a record into this node's, and return the result. May raise OSError."""
+    stored = load_observation(state_dir, name)
+    if (merged := stored.merge(addition)) != stored:
+        path = _locate(state_dir, name)
+        path.parent.mkdir(mode=0o700, exist_ok=True)
+        replace_file(path, msgspec.json.encode(merged))
+    return merged
+
+
+def _locate(state_dir: Path, name: str) -> Path:
+    return state_dir / "observed" / f"{name}.json"
+
+
+def describe_files(
+    read: Iterable[Path], written: Collection[Path], scope: Scope, compared: Collection[str]
+) -> Observation:
+    """Return the record of observed files. Those in `compared` are left to their comparison."""
+    find_links = cache(_find_links)
+    needed = set[str]()
+    changed = set[str]()
+    for file in {*read, *written}:
+        path = str(file)
+        if is_scratch(path) or not is_nameable(path) or scope.moves(file):
+            continue
+        if archive := find_archive(file):
+            needed.add(archive)
+        elif file in written:
+            changed.add(path)
+        elif not (is_byproduct(path) or path in compared):
+            # A renewal or an upgrade gives the link another target, and may leave this file behind.
+            needed.add(path if is_distributed(path) else find_links(file.parent).get(path, path))
+    return Observation(read=sorted(needed), written=sorted(changed))
+
+
+def _find_links(directory: Path) -> dict[str, str]:
+    """Return, by target, the links in a directory whose names differ from the target's only in a version."""
+    found = dict[str, str]()
+    with suppress(OSError), os.scandir(directory) as entries:
+        links = [entry.path for entry in islice(entries, MAX_SEARCHED_LINKS) if entry.is_symlink()]
+        for link in sorted(filter(is_nameable, links), key=lambda link: (len(link), link)):
+            target = os.path.realpath(link)
+            if _VERSION.sub("", target) == _VERSION.sub("", link):
+                found[target] = link  # The longest name is the most specific.
+    return found
+
+
+def find_archive(file: Path) -> str:
+    """Return the archive of code from which a file was unpacked into a directory of the same name, or ""."""
+    if is_distributed(str(file)):
+        return ""
+    archives = (f"{parent}{suffix}" for parent in file.parents[:-1] for suffix in _UNPACKED)
+    return next(filter(os.path.isfile, archives), "")
+
+
+def is_scratch(path: str) -> bool:
+    """Return whether a file lies in a directory for temporary files, caches or logs."""
+    return "/__pycache__/" in path or (not is_distributed(path) and bool(_SCRATCH.search(path)))
+
+
+def is_byproduct(path: str) -> bool:
+    """Return whether a program recreates a file by itself, provided that the file's directory exists."""
+    return bool(_BYPRODUCT.search(path))

@@ -1,0 +1,250 @@
+"""The owner's side: describes what a hierarchy needs, and confirms that a standby's faults are not its own.
+
+Invariants:
+- Nothing on the host is modified.
+- Unless a standby asks for a fresh result, the processes of a unit are examined at most once an hour, or as
+  often as the unit's age doubles.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+
+import msgspec
+
+from agent.comm.rpc import Method, PeerRpc, compressed, json_of
+from agent.core.ids import HierarchyId
+from agent.core.node import Node
+from agent.readiness.comparison.discovery import read_properties
+from agent.readiness.comparison.needs import NeedsCollector
+from agent.readiness.comparison.packages import PackageDatabase
+from agent.readiness.comparison.scope import TREE, is_distributed, selects
+from agent.readiness.comparison.usage import is_required
+from agent.readiness.essentials import holdings
+from agent.readiness.essentials.accounts import Account, Accounts
+from agent.readiness.essentials.code import CodeDigests, CodeTree, find_releases, find_served_directories
+from agent.readiness.essentials.faults import FileUse, Permissions
+from agent.readiness.essentials.units import PROPERTIES, UnitNeeds, describe_unit
+from agent.system.blocking import DiskRunner
+from recovery_kits.contract import Run
+from recovery_kits.systemd.unit import QUERY_ERRORS, query_unit
+
+MAX_AGE_S = 3_600.0
+TIMEOUT_S = 20.0
+DISK_TIMEOUT_S = 15.0
+_MAX_BYTES = 16 << 20
+
+
+class EssentialsRequest(msgspec.Struct, frozen=True):
+    """The request for the essentials of a hierarchy."""
+
+    hierarchy: str
+    is_fresh: bool
+
+
+class Essentials(msgspec.Struct, frozen=True, kw_only=True):
+    """The needs of a hierarchy on its owner, beyond the compared files."""
+
+    error: str = ""
+    units: list[UnitNeeds] = []
+    is_cached: bool = False  # `units` come from an earlier request.
+    accounts: dict[str, Account] = {}
+    code: list[tuple[CodeTree, str]] = []  # with the total digest
+    uncompared: dict[str, str] = {}  # the reason for each directory of code that has no digest
+
+
+class Suspects(msgspec.Struct, frozen=True):
+    """The files that a standby cannot use, and the packages of its application."""
+
+    files: list[FileUse]
+    packages: list[str]
+
+
+class Confirmation(msgspec.Struct, frozen=True, kw_only=True):
+    """The suspects that the owner can use, each with its package or "", and the owner's versions."""
+
+    error: str = ""
+    files: dict[str, str] = {}
+    versions: dict[str, str] = {}
+
+
+class CodeFiles(msgspec.Struct, frozen=True, kw_only=True):
+    """The digest of each file in a directory of code."""
+
+    error: str = ""
+    digests: dict[str, str] = {}
+
+
+GET_ESSENTIALS = Method(
+    "essentials", json_of(EssentialsRequest), compressed(json_of(Essentials), _MAX_BYTES), TIMEOUT_S
+)
+CONFIRM = Method(
+    "confirm-faults", compressed(json_of(Suspects), _MAX_BYTES), json_of(Confirmation), TIMEOUT_S
+)
+GET_CODE = Method(
+    "code-digests", json_of(tuple[str, CodeTree]), compressed(json_of(CodeFiles), _MAX_BYTES), TIMEOUT_S
+)
+
+
+class HostEssentials:
+    """Examines this host for either side of the check, and answers the standbys."""
+
+    def __init__(
+        self,
+        node: Node,
+        needs: NeedsCollector,
+        *,
+        run: Run,
+        rpc: PeerRpc,
+        packages: PackageDatabase,
+        uses: Callable[[HierarchyId], Sequence[Path]],
+        storage_roots: Callable[[str], list[Path]],
+    ) -> None:
+        self._node = node
+        self._needs = needs
+        self._run = run
+        self._packages = packages
+        self._uses = uses
+        self._storage_roots = storage_roots
+        self._units = dict[str, tuple[object, float, list[UnitNeeds]]]()  # with their basis and expiry
+        self._holdings = dict[str, dict[str, holdings.Holdings]]()  # These expire with the units' needs.
+        self._digests = CodeDigests()
+        self.accounts = Accounts()
+        self.disk = DiskRunner(DISK_TIMEOUT_S)
+        rpc.register(GET_ESSENTIALS, self._handle_essentials_request)
+        rpc.register(CONFIRM, self._handle_confirm_request)
+        rpc.register(GET_CODE, self._handle_code_request)
+
+    def has_essentials(self, name: HierarchyId) -> bool:
+        """Return whether a hierarchy has anything to which the check applies."""
+        return bool(self._managed_units(name) or self._storage_roots(name) or self._uses(name))
+
+    async def find_holdings(self, name: HierarchyId) -> dict[str, holdings.Holdings]:
+        """Return, on the owner, what each unit of a hierarchy keeps. May raise one of `QUERY_ERRORS`."""
+        if name not in self._holdings:  # Otherwise, the standby's preceding request has renewed them.
+            await self._describe_units(name, is_fresh=True)
+        return self._holdings.get(name, {})
+
+    async def code_entries(self, name: HierarchyId) -> list[Path]:
+        """Return, on the owner, `DIRECTORY/**` for each directory of the code. May raise OSError."""
+        scope = self._needs.scope(name)
+        uses = self._needs.current_uses(name)
+        entries = [entry for entry in uses if entry.name == TREE and not is_required(entry)]
+        trees = self._needs.trees(name)
+        files = [item.name for item in await self._needs.compared_items(name) if item.kind == "file"]
+
+        def find_served() -> list[Path]:
+            settings = [path for path in (*files, *scope.expand(trees)) if path.startswith("/etc/")]
+            return [path for path in find_served_directories(settings) if not scope.moves(path)]
+
+        for directory in await self.disk.run(find_served):
+            if not selects([*entries, *trees], directory):
+                entries.append(directory / TREE)
+        return entries
+
+    async def total_digest(self, name: str, tree: CodeTree) -> str:
+        """Return one digest of the unpackaged code in a directory. May raise one of `QUERY_ERRORS`."""
+        packaged = await self.packaged_files(tree.root)
+        return await self.disk.run(partial(self._digests.total, tree, self._needs.scope(name), packaged))
+
+    async def file_digests(self, name: str, tree: CodeTree) -> dict[str, str]:
+        """Return the digest of each file that `total_digest` covers. May raise one of `QUERY_ERRORS`."""
+        packaged = await self.packaged_files(tree.root)
+        return await self.disk.run(partial(self._digests.by_file, tree, self._needs.scope(name), packaged))
+
+    async def packaged_files(self, directory: str) -> set[str]:
+        """Return the packaged paths below a directory. May raise one of `QUERY_ERRORS`."""
+        owners = (await self._packages.all_owners([directory])).get(directory, ())
+        return {path for path in await self._packages.files(owners) if path.startswith(f"{directory}/")}
+
+    def _managed_units(self, name: str) -> list[tuple[str, str]]:
+        """Return the tag and the name of each systemd unit of a hierarchy."""
+        machine = self._node.context.machines.get(HierarchyId(name))
+        return [
+            (resource.tag, thing.name.removeprefix("unit "))
+            for resource in (machine.spec.resources if machine else ())
+            for thing in resource.touches
+            if thing.name.startswith("unit ")
+        ]
+
+    async def _handle_essentials_request(self, request: EssentialsRequest) -> Essentials:
+        name = HierarchyId(request.hierarchy)
+        roots = self._storage_roots(name)
+        code = list[tuple[CodeTree, str]]()
+        uncompared = dict[str, str]()
+        try:
+            units, is_cached = await self._describe_units(name, is_fresh=request.is_fresh)
+            accounts = await self.disk.run(partial(self.accounts.of_data, roots))
+            await self._packages.refresh()
+            entries = await self.code_entries(name)
+        except QUERY_ERRORS as error:
+            return Essentials(error=str(error))
+        for entry in entries:
+            try:
+                if is_distributed(str(entry)) and await self._packages.all_owners([str(entry.parent)]):
+                    continue
+                releases = await self.disk.run(partial(find_releases, entry.parent))
+                tree = CodeTree(str(entry.parent), releases, has_pages=bool(roots))
+                code.append((tree, await self.total_digest(name, tree)))
+            except QUERY_ERRORS as error:
+                uncompared[str(entry.parent)] = getattr(error, "strerror", None) or str(error)
+        return Essentials(
+            units=units, is_cached=is_cached, accounts=accounts, code=code, uncompared=uncompared
+        )
+
+    async def _describe_units(self, name: HierarchyId, *, is_fresh: bool) -> tuple[list[UnitNeeds], bool]:
+        """Return the needs of a hierarchy's units and their members, and whether they were cached."""
+        managed = self._managed_units(name)
+        scope = self._needs.scope(name)
+        basis = managed, scope, self._node.context.authority.register(name).term
+        cached_basis, expiry_s, units = self._units.get(name, (None, 0.0, []))
+        if not is_fresh and cached_basis == basis and time.monotonic() < expiry_s:
+            return units, True
+        statuses = {unit: (tag, await query_unit(self._run, unit)) for tag, unit in managed}
+        for tag, status in list(statuses.values()):
+            for unit in sorted({*status.members, *status.activates} - statuses.keys()):
+                statuses[unit] = tag, await query_unit(self._run, unit)
+        units = []
+        held = dict[str, holdings.Holdings]()
+        for unit, (tag, status) in statuses.items():
+            properties = await read_properties(self._run, unit, ("Id", *PROPERTIES, *holdings.PROPERTIES))
+            pids = await self.disk.run(status.pids)
+            units.append(
+                await self.disk.run(partial(describe_unit, tag, status.name, properties, pids, scope=scope))
+            )
+            held[status.name] = await self.disk.run(partial(holdings.find_holdings, properties, pids))
+        # A unit that has just started may not have opened everything yet.
+        age_s = min([MAX_AGE_S, *(statuses[unit][1].active_for_s for _, unit in managed)])
+        machines = self._node.context.machines
+        self._units = {other: entry for other, entry in self._units.items() if other in machines}
+        self._units[name] = basis, time.monotonic() + age_s, units
+        self._holdings = {other: entry for other, entry in self._holdings.items() if other in machines}
+        self._holdings[name] = held
+        return units, False
+
+    async def _handle_confirm_request(self, suspects: Suspects) -> Confirmation:
+        def confirm() -> list[str]:
+            permissions = Permissions()
+            return [use.path for use in suspects.files if permissions.confirms(use)]
+
+        try:
+            if not (paths := await self.disk.run(confirm)):
+                return Confirmation()
+            await self._packages.refresh()
+            owners = await self._packages.owners(paths)
+            installed = await self._packages.installed()
+        except QUERY_ERRORS as error:
+            return Confirmation(error=str(error))
+        return Confirmation(
+            files={path: owners.get(path, "") for path in paths},
+            versions={name: installed[name].version for name in suspects.packages if name in installed},
+        )
+
+    async def _handle_code_request(self, request: tuple[str, CodeTree]) -> CodeFiles:
+        try:
+            return CodeFiles(digests=await self.file_digests(*request))
+        except QUERY_ERRORS as error:
+            return CodeFiles(error=str(error))

@@ -1,0 +1,101 @@
+"""Takes the surveys of this host in a worker thread, and compares them with the owner's."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from agent.api.requests.files import TIMEOUT_S, Difference, Manifest, Survey
+from agent.core.ids import HierarchyId, NodeId
+from agent.readiness.application_files import ApplicationFiles
+from agent.readiness.comparison.host_names import HostNamedData
+from agent.readiness.comparison.scope import Scope, selects
+from agent.readiness.comparison.usage import is_required
+from agent.readiness.files import survey
+from agent.readiness.files.descriptions import describe_error
+from agent.runtime.context import ServiceContext
+from agent.system.blocking import DiskRunner
+
+DISK_TIMEOUT_S = 10.0
+MAX_SEARCHED_ENTRIES = 5_000  # `kage protect` has time for a deeper search.
+MAX_SHARED_SURVEYS = 4
+
+_walks: ContextVar[survey.Walks | None] = ContextVar("walks", default=None)
+
+
+class Surveyor:
+    """The owner's and the standby's parts in the survey."""
+
+    def __init__(self, context: ServiceContext, readiness: ApplicationFiles) -> None:
+        self._context = context
+        self._files = readiness
+        self._disk = DiskRunner(DISK_TIMEOUT_S)
+        self._shared = dict[str, survey.Walks]()  # by the ID of a search
+
+    @contextmanager
+    def sharing(self, search_id: str) -> Iterator[None]:
+        """Let the surveys within the block reuse what any survey of the same search has read."""
+        if search_id not in self._shared:
+            if len(self._shared) >= MAX_SHARED_SURVEYS:
+                del self._shared[next(iter(self._shared))]
+            self._shared[search_id] = {}
+            asyncio.get_running_loop().call_later(TIMEOUT_S, self._shared.pop, search_id, None)
+        token = _walks.set(self._shared[search_id])
+        try:
+            yield
+        finally:
+            _walks.reset(token)
+
+    async def take(self, entries: Sequence[str], scope: Scope) -> Survey:
+        """Return the states of this host's files in /etc, and of those that `entries` select."""
+        walks = _walks.get()
+        try:
+            return await self._disk.run(lambda: survey.take(entries, scope, walks))
+        except OSError as error:
+            roots = (survey.ETC, *(str(Path(*Path(entry).parent.parts[:3])) for entry in entries))
+            return Survey(omitted=dict.fromkeys(roots, describe_error(error)))
+
+    async def compare(
+        self, name: HierarchyId, owner: NodeId, manifest: Manifest, found: Sequence[Difference]
+    ) -> tuple[list[Difference], list[str]]:
+        """Return the differences beyond the manifest's own files, and notes on what was not compared."""
+        if (theirs := manifest.survey) is None:
+            return [], []
+        ours = await self.take(theirs.entries, self._files.scope(name))
+        known = {*manifest.files, *(difference.path for difference in found)}
+        required = list(filter(is_required, self._context.config.uses.get(name, ())))
+
+        def compare() -> list[Difference]:
+            differences = survey.find_differences(theirs, ours, known)
+            marked = [replace(item, is_checked=selects(required, item.path)) for item in differences]
+            return sorted(marked, key=lambda item: not item.is_checked)
+
+        surveyed = await asyncio.to_thread(compare)
+        upgraded = await self._files.upgrades.explain(
+            owner, [item.path for item in surveyed[: survey.MAX_DIFFERENCES]]
+        )
+        surveyed = [item for item in surveyed if item.path not in upgraded]
+        reasons = {path: f"on {owner}, {reason}" for path, reason in theirs.omitted.items()} | ours.omitted
+        paths_by_reason = defaultdict[str, list[str]](list)
+        for path, reason in reasons.items():
+            paths_by_reason[reason].append(path)
+        notes = [f"cannot compare {', '.join(paths)}: {reason}" for reason, paths in paths_by_reason.items()]
+        if len(surveyed) > survey.MAX_DIFFERENCES:
+            notes.append(f"{len(surveyed) - survey.MAX_DIFFERENCES} more files differ than can be listed")
+        return surveyed[: survey.MAX_DIFFERENCES], notes
+
+    async def find_host_named_data(self, name: HierarchyId, scope: Scope) -> list[str]:
+        """Return a note if the top of a hierarchy's storage has data that is named after this host."""
+        roots = self._files.storage_roots(name)
+        try:
+            return await self._disk.run(
+                lambda: HostNamedData(roots, MAX_SEARCHED_ENTRIES, scope.accepts).describe()
+            )
+        except OSError as error:
+            return [f"cannot search the data for the name of {self._context.me}: {describe_error(error)}"]

@@ -1,0 +1,77 @@
+"""HTTP endpoints for the forms that edit a draft of the configuration. None of them changes the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from starlette.requests import Request
+from starlette.responses import Response
+
+from agent.api.reports.configuration import APPLIED_WITHIN_S
+from agent.api.requests.hosts import HostReport, Survey
+from agent.api.transport.responses import HttpError, decode, to_json
+from agent.config.forms import Draft, Form, FormField, FormRequest
+from agent.config.toml.editor import ConfigEditError
+from agent.guided.hosts.service import HostService
+from agent.server.openapi import Guard, Operation, console_get, console_post
+from agent.server.routes.config import read_config_body
+from agent.server.views.facade import Facade
+from agent.system.blocking import BlockingRunner
+from recovery_kits.registry import kits
+
+
+class FormEndpoints:
+    """Request handlers for `/v1/config/form`, `/v1/config/edit` and `/v1/config/hosts`."""
+
+    def __init__(self, reports: Facade, hosts: HostService) -> None:
+        self._reports, self._hosts = reports, hosts
+        self._runner = BlockingRunner("the configuration editor", timeout_s=APPLIED_WITHIN_S)
+
+    def operations(self, guard: Guard) -> tuple[Operation, ...]:
+        """Return the API operations for forms."""
+        return (
+            console_post(
+                "/v1/config/form",
+                guard(self.describe),
+                "Describe the keys of one table of a draft as form fields",
+                answer=list[FormField],
+                body=FormRequest,
+            ),
+            console_post(
+                "/v1/config/edit",
+                guard(self.edit),
+                "Write a form to a draft, and validate the result",
+                answer=Draft,
+                body=FormRequest,
+            ),
+            console_get(
+                "/v1/config/hosts",
+                guard(self.survey),
+                "List the units, network devices and free disks of each node",
+                dict[str, HostReport],
+            ),
+        )
+
+    async def describe(self, request: Request) -> Response:
+        """Respond with the fields of the form that the request selects."""
+        return await self._respond(request, Form.fields)
+
+    async def edit(self, request: Request) -> Response:
+        """Respond with the draft that results from the submitted form."""
+        active = self._reports.active_config()
+        running = self._reports.running_hierarchies()
+        region = self._reports.host_region()
+        return await self._respond(request, lambda form: form.submit(active, running, region))
+
+    async def _respond(self, request: Request, work: Callable[[Form], object]) -> Response:
+        hint = 'send {"text": "…", "table": ["hierarchy", "NAME"]}'
+        body = decode(await read_config_body(request), FormRequest, hint)
+        try:
+            return to_json(await self._runner.run(lambda: work(Form(body, kits()))))
+        except ConfigEditError as error:
+            raise HttpError(400, str(error)) from error
+
+    async def survey(self, _request: Request) -> Response:
+        """Respond with the objects on each voting node that a form can suggest."""
+        nodes = [view.name for view in self._reports.status().nodes]
+        return to_json(await self._hosts.submit_all(nodes, Survey(hierarchy="any")))

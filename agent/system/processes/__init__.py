@@ -1,0 +1,1 @@
+"""Starts, inspects and tunes processes. The event loop starts one only through `spawner`."""
