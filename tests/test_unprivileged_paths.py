@@ -29,7 +29,7 @@ from agent.system.files.pem import converted_pem
 from recovery_kits.filesystem import kit as filesystem
 from recovery_kits.haproxy.certificates import pem
 from recovery_kits.linux.script_checks import script_findings
-from tests.cli.guided.conftest import private_directory
+from tests.guided.conftest import private_directory
 from tests.support.capabilities import ROOT, needs
 from tests.support.unprivileged import SECRET, USER, Scene, give, plant_link, scene
 

@@ -20,7 +20,7 @@ TYPED = ("agent/*.py", "packages/*.py", "recovery_kits/*.py", "requirements/*.py
 OWNERS = {
     "tests/ansible/": ("ansible/*",),
     "tests/packaging/": ("packages/*", "systemd/*"),
-    "tests/runtime/test_health_checks.py": ("recovery_kits/track/*.py",),
+    "tests/executor/test_health_checks.py": ("recovery_kits/track/*.py",),
     "tests/setup/test_ci.py": ("Makefile", ".ci/*"),
     "tests/setup/test_setup.py": ("requirements/*",),
     "tests/terraform/": ("terraform/*",),

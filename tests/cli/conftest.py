@@ -21,7 +21,7 @@ NOBODY = 65_534
 
 
 @pytest.fixture(autouse=True)
-def _utc_and_nothing_in_the_environment(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def plain_environment(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     for name in (
         "KAGE_SOCKET",
         "KAGE_CONFIG",

@@ -323,7 +323,7 @@ BACKUP = "a: backup create files/backup --state-dir STATE"
 BACKEND, TARGET, JOB_RUNS = {"name": "127.0.0.1:8080"}, {"node": "db-02"}, "job is still running"
 GUIDED = Elsewhere("systemd/test_guided_setup.py::test_init_and_join_start_a_cluster_that_runs_a_hierarchy")
 MIRROR = Elsewhere(
-    "api/routes/test_mirrors_with_real_agent.py::test_mirror_create_pause_and_force_work_against_real_agent"
+    "server/routes/test_mirrors_with_real_agent.py::test_mirror_create_pause_and_force_work_against_real_agent"
 )
 # These subcommands change neither the cluster nor a file that exists. A plan changes nothing either.
 READ_ONLY = {
@@ -516,15 +516,15 @@ TABLE: dict[str, list[Twice | Meanwhile | InKit | Elsewhere]] = {
     ],
     "mirror restore": [
         Elsewhere(
-            "cli/guided/test_restore.py::test_kill_at_any_step_serves_no_mixed_data_and_a_repetition_finishes"
+            "backups/restore/test_restore.py::test_kill_at_any_step_serves_no_mixed_data_and_a_repetition_finishes"
         )
     ],
     "mirror snapshot": [
-        Elsewhere("cli/operate/test_mirror_snapshot.py::test_keep_deletes_snapshots_beyond_count")
+        Elsewhere("backups/test_mirror_snapshot.py::test_keep_deletes_snapshots_beyond_count")
     ],
     "init": [GUIDED],
     "join": [GUIDED],
-    "node invite": [Elsewhere("cli/setup/test_join.py::test_second_invitation_leaves_the_first_valid")],
+    "node invite": [Elsewhere("provision/test_join.py::test_second_invitation_leaves_the_first_valid")],
     "protect": [
         Elsewhere(
             "systemd/test_protect_growth.py::test_directories_join_protected_service_with_one_stop_and_lose_no_write"
@@ -541,16 +541,16 @@ TABLE: dict[str, list[Twice | Meanwhile | InKit | Elsewhere]] = {
         )
     ],
     "aws setup": [
-        Elsewhere("cli/guided/test_aws_setup.py::test_setup_prepares_account_and_second_run_changes_nothing")
+        Elsewhere("provision/test_aws_setup.py::test_setup_prepares_account_and_second_run_changes_nothing")
     ],
     "aws teardown": [
         Elsewhere(
-            "cli/guided/test_aws_teardown.py::test_teardown_with_documented_permissions_restores_account"
+            "provision/test_aws_teardown.py::test_teardown_with_documented_permissions_restores_account"
         )
     ],
     "config edit": [Twice("b: config edit")],
     "support": [Elsewhere("cli/show/test_support.py::test_support_does_not_overwrite_existing_file")],
-    "agent": [Elsewhere("cli/test_daemon.py::test_second_agent_is_rejected_and_first_keeps_running")],
+    "agent": [Elsewhere("daemon/test_daemon.py::test_second_agent_is_rejected_and_first_keeps_running")],
     "lab check": [Elsewhere("cli/lab/test_lab_check.py::test_next_run_restores_lab_after_kill")],
     "demo": [Elsewhere("cli/demo/test_demo.py::test_two_demos_run_at_once_and_leave_nothing_behind")],
 }

@@ -10,12 +10,12 @@ from msgspec.structs import replace
 from agent.api.reports import Advice, CauseEntry, Explained, ResourceOnNode, Statement, StatusReport
 from agent.api.reports.status import ClientPathView
 from agent.health import health
-from tests.api.analysis.test_cause_wording import LOW
 from tests.api.example_reports import hierarchy, resources, status
-from tests.api.verdict_cases import CASES
 from tests.console.browser_pages import THEMES_AND_LANGUAGES, ConsolePage, page_problems
 from tests.console.conftest import Node
 from tests.console.test_overview import history
+from tests.health.causes.test_cause_wording import LOW
+from tests.health.verdict_cases import CASES
 from tests.support.messages import english
 
 pytestmark = pytest.mark.slow

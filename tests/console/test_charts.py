@@ -14,9 +14,9 @@ from agent.console.charts import MAX_SERIES, SLOTS, MetricHistory
 from agent.server.backend.inspection import KitSample
 from tests.api.mirror_reports import TAG, mirrored
 from tests.api.pool_reports import with_balancer
-from tests.api.routes.schema_checks import api_request
 from tests.console.conftest import Node
 from tests.console.http_requests import console_request, session_token
+from tests.server.routes.schema_checks import api_request
 
 
 def counters(at_s: int, requests: int, errors: int = 0, node: str = "db-01") -> SampleReport:

@@ -32,10 +32,10 @@ from agent.core.text.phrases import Phrase, message
 from agent.health.health import with_health
 from agent.health.incidents import sentences
 from agent.server.routes.inspection import ResourceDetails
-from tests.api.analysis.test_health import BALANCED, backends
 from tests.api.fake_agent import server_thread
 from tests.console.conftest import Node, wait_until_port_listens
 from tests.console.http_requests import console_request
+from tests.health.test_health import BALANCED, backends
 from tests.support.loopback import LONG_DEAD_AFTER, loopback
 from tests.support.waiting import wait_until
 

@@ -8,8 +8,8 @@ from agent.core.messages import AskKit, Maintain, Restart
 from tests.api.example_reports import status
 from tests.api.mirror_reports import kit_details
 from tests.api.pool_reports import balancer_details, with_balancer
-from tests.api.verdict_cases import CASES
 from tests.console.browser_pages import ConsolePage
+from tests.health.verdict_cases import CASES
 from tests.support.messages import english
 
 pytestmark = pytest.mark.slow

@@ -14,9 +14,9 @@ from agent.api.reports.service_view import ServiceView
 from agent.core.text.phrases import message
 from agent.i18n import in_english
 from tests.api.example_reports import event, hierarchy, resources, status
-from tests.api.verdict_cases import with_batch_resource
 from tests.console.browser_pages import ConsolePage, page_problems
 from tests.console.conftest import Node
+from tests.health.verdict_cases import with_batch_resource
 from tests.support.messages import english
 
 pytestmark = pytest.mark.slow

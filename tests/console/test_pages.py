@@ -16,8 +16,6 @@ from agent.core.text.phrases import message
 from tests.api.example_reports import event, hierarchy, status
 from tests.api.mirror_reports import IN_SYNC, kit_details, mirrored, source_details, target_details
 from tests.api.pool_reports import FIRST, balancer_details, managed_pool, with_balancer
-from tests.api.verdict_cases import CASES
-from tests.api.views.drill_reports import drill_report
 from tests.console.browser_pages import (
     CHECK_ALL,
     LANGUAGES,
@@ -27,6 +25,8 @@ from tests.console.browser_pages import (
     page_problems,
 )
 from tests.console.conftest import Node
+from tests.health.verdict_cases import CASES
+from tests.server.views.drill_reports import drill_report
 from tests.support.messages import english
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.slow]

@@ -19,11 +19,11 @@ from agent.api.transport import tokens
 from agent.core.messages import AskKit, TakeOutOfService, TrustReplica
 from tests.api.example_reports import hierarchy, status
 from tests.api.fake_agent import FakeAgent, served
-from tests.api.request_strategies import GeneratedRequest, requests
-from tests.api.routes.schema_checks import api_request as socket_request
-from tests.api.routes.schema_checks import matches_schema
 from tests.console.conftest import ADMIN_SECRET, SECRET, Node
 from tests.console.http_requests import console_request, session_token
+from tests.server.request_strategies import GeneratedRequest, requests
+from tests.server.routes.schema_checks import api_request as socket_request
+from tests.server.routes.schema_checks import matches_schema
 
 pytestmark = pytest.mark.exhaustive
 

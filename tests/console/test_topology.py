@@ -17,11 +17,11 @@ from agent.api.transport.tokens import Role
 from agent.decoding import convert
 from agent.health.verdict import with_verdicts
 from tests.api.pool_reports import managed_pool
-from tests.api.verdict_cases import CASES
 from tests.console import topology_scenes as scenes
 from tests.console.browser_pages import LANGUAGES, THEMES_AND_LANGUAGES, ConsolePage, open_page, page_problems
 from tests.console.conftest import Node
 from tests.console.topology_scenes import TABLES, Scene, build_scene
+from tests.health.verdict_cases import CASES
 from tests.support.messages import english
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.slow]

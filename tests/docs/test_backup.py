@@ -1,7 +1,7 @@
 """Test that the commands in docs/reference/mirrors.md read a database and its rows from a replica.
 
 A point-in-time copy of a disk image replaces the EBS snapshot. The EBS API calls are tested in
-tests/cli/operate/test_mirror_snapshot.py.
+tests/backups/test_mirror_snapshot.py.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ from agent.daemon.agent import Agent
 from agent.executor.drains import _Drain
 from agent.health.health import with_health
 from recovery_kits.sdk.drains import DrainsClients
-from tests.runtime.test_health_checks import web_config
+from tests.executor.test_health_checks import web_config
 from tests.support.in_process_agent import ME, NAME, PEER, make_agent, make_backend, notices_of_kind, running
 from tests.support.in_process_pair import running_pair, until_b_stands_by
 from tests.support.waiting import on_loop, until

@@ -27,7 +27,7 @@ from agent.terminal import exits
 from recovery_kits.contract import Check
 from recovery_kits.sdk.traces import LeavesTraces, Traces
 from recovery_kits.sdk.workload import ShowsWorkload, Workload
-from tests.api.incidents.test_incidents import PAGER, Pager
+from tests.health.incidents.test_incidents import PAGER, Pager
 from tests.support.virtual_cluster import cluster_toml, resource_toml, simulate
 from tests.support.virtual_cluster.devices import VirtualKit
 

@@ -16,7 +16,7 @@ from agent.executor.factory import KitFactory
 from agent.executor.starts.restore_gate import MARKER, RestoreGate, start_lock_path
 from recovery_kits.contract import Unanswered
 from recovery_kits.registry import kits
-from tests.cli.operate.snapshot_config import CONFIG
+from tests.backups.snapshot_config import CONFIG
 
 RESOURCES = """
 [hierarchy.groupware.resource.fs]

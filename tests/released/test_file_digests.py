@@ -10,8 +10,8 @@ import sys
 import pytest
 
 from agent.readiness.comparison.file_facts import MAX_HASHED_BYTES
+from tests.readiness.comparison.test_file_rules import OTHER_FILES, SERVER_FILES, SETTINGS
 from tests.released.checkout import PREVIOUS_RELEASE, ROOT, release_environment
-from tests.runtime.test_file_rules import OTHER_FILES, SERVER_FILES, SETTINGS
 
 pytestmark = pytest.mark.slow
 

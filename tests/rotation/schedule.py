@@ -60,7 +60,7 @@ _MATRICES = (
     "tests/doctor/test_iam_enforcement.py",
     "tests/kits/*/test_faults.py",
     "tests/kits/filesystem/test_real_mounts.py",
-    "tests/runtime/test_ranking.py",
+    "tests/readiness/test_ranking.py",
     "tests/runtime/test_supervisor.py",
     "tests/simulation/*",
     *(f"!tests/simulation/test_{name}.py" for name in ("outage", "voters", "without_quorum")),

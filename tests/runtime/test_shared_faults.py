@@ -6,7 +6,7 @@ import pytest
 
 from agent.core.enums import Phase, ResourceState
 from agent.core.policy.failures import failover
-from tests.runtime.test_health_checks import (
+from tests.executor.test_health_checks import (
     WEB,
     calls,
     health_check,

@@ -25,15 +25,15 @@ _SLOW = (
     # These simulate minutes of whole agents, or start programs, and need about a second for each test.
     *("aws/test_server_process.py", "cli/lab/test_lab_check.py", "docs/test_writing_kits.py"),
     *(f"cli/operate/test_{name}.py" for name in ("daily_commands", "moves", "quorum_guards", "restart")),
-    *("cli/operate/test_snapshot_sets.py", "doctor/test_role.py", "executor/test_descriptor_exhaustion.py"),
-    *("kits/route/test_search.py", "plan/test_simulation.py", "pools/test_simulated.py"),
+    *("backups/test_snapshot_sets.py", "doctor/test_role.py", "executor/test_descriptor_exhaustion.py"),
+    *("kits/route/test_search.py", "plan/test_simulation.py", "plan/pools/test_simulated.py"),
     *(f"reconfig/test_{name}.py" for name in ("catching_up", "cluster_id", "conflicting_changes")),
     *(f"reconfig/test_{name}.py" for name in ("forced_quorum", "simulated_changes", "stalls")),
-    "runtime/test_ranking.py",
-    *(f"services/test_{name}.py" for name in ("drills", "health_moves", "sign_outs")),
-    *(f"services/pools/test_{name}.py" for name in ("config_drift", "timing", "voter_faults")),
+    "readiness/test_ranking.py",
+    *("services/test_drills.py", "server/test_sign_outs.py", "pools/test_health_moves.py"),
+    *(f"pools/test_{name}.py" for name in ("config_drift", "timing", "voter_faults")),
     # Some of their cases are long. A marker on the module would keep those in the slow suite too.
-    *("cli/guided/test_aws_teardown.py", "console/test_secrets.py"),
+    *("provision/test_aws_teardown.py", "console/test_secrets.py"),
 )
 _FAULT_MATRIX = "kits/*/test_faults.py"
 _LAB = ("lab/", "terraform/")

@@ -12,11 +12,11 @@ from agent.guided.conventions import NewCluster, notice_topic, render_destinatio
 from tests.aws_server import REGION, World
 from tests.aws_server.fixtures import aws_process, aws_server, only_loopback, world
 from tests.aws_server.new_account import ROLE
-from tests.cli.guided.test_aws_setup import NODES, VIP, NewAccount, _detach_profile, account
-from tests.cli.guided.test_aws_teardown import EVERYTHING, snapshot
 from tests.cluster.cluster import RESOURCE, Cluster
 from tests.machines import cloud
 from tests.machines.reference import KAGE
+from tests.provision.test_aws_setup import NODES, VIP, NewAccount, _detach_profile, account
+from tests.provision.test_aws_teardown import EVERYTHING, snapshot
 from tests.support.logs import LOGS
 from tests.terraform import tool
 from tests.terraform.account import SERVICES

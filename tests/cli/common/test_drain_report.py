@@ -11,11 +11,11 @@ from msgspec import structs
 from agent.api.reports import MoveView
 from agent.health.goals import describe_actions
 from agent.terminal.waiting import move_drain
-from tests.api.analysis.test_availability import make_event
 from tests.api.example_reports import hierarchy, resources, status
 from tests.api.fake_agent import FakeAgent
 from tests.api.pool_reports import with_balancer
 from tests.cli.conftest import Kage
+from tests.health.history.test_availability import make_event
 
 DRAINING = structs.replace(
     hierarchy("db-01", ("stopping", "stopped")), move=MoveView(planned=True, draining=True)

@@ -24,8 +24,8 @@ from agent.health.verdict import with_verdicts
 from agent.terminal.screen import Page
 from tests.api.example_reports import hierarchy, path, peer, resources, status
 from tests.api.pool_reports import managed_pool
-from tests.api.verdict_cases import with_client_path
 from tests.cli.golden_text import assert_matches_golden, render_page
+from tests.health.verdict_cases import with_client_path
 from tests.support.messages import english
 
 
