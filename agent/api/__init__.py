@@ -1,4 +1,5 @@
 """The contract of the agent's HTTP API: its reports, requests, errors and typed client.
 
-`agent.server` implements the API. Start at `client`, which has one method for each route.
+Start at `client`, which has a method for each route that `kage` calls. `agent.server` implements the API. A
+new field of a report is declared in `reports`, and filled in `agent.server.views`.
 """

@@ -4,8 +4,9 @@
 Every decision of a node is made in this call. The same events produce the same effects in production, in the
 simulator and in a journal replay.
 
-A step evaluates only the hierarchies whose inputs have changed (`changes`) or whose triggers have fired
-(`deadlines`). Most events are ticks, or heartbeats that confirm the known state, and need no evaluation.
+A step evaluates only the hierarchies whose inputs have changed (`incremental.changes`) or whose triggers have
+fired (`incremental.deadlines`). Most events are ticks, or heartbeats that confirm the known state, and need
+no evaluation.
 
 Invariants:
 - Skipping is only an optimization. A node that is rebuilt from `NodeState` alone evaluates everything, and

@@ -6,6 +6,8 @@ the same files.
 
 The text of an event is a phrase (`agent/core/text/phrases.py`): a message id with values, which may be
 phrases themselves.
+
+Start at `en.json` to change a text, or at `Texts` below to change how it is rendered.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ The commit point is the configuration change that makes the units resources.
 Invariants:
 - Whatever can be checked is checked before the first change.
 - The units are committed only after they have answered on this node, unless they join a hierarchy elsewhere.
-- A running unit is restarted only if its data moves, or as `address_order` describes. Without a mirror, a new
-  hierarchy gets standbys only after this node has adopted the units.
+- A running unit is restarted only if its data moves, or as `clients.address_order` describes. Without a
+  mirror, a new hierarchy gets standbys only after this node has adopted the units.
 - A rollback never stops an application that works, and releases the standbys only after this node.
 """
 

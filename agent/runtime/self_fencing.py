@@ -1,8 +1,9 @@
 """Control of the guardian process and the watchdog device, which fence this node when its agent cannot.
 
-Hierarchies that were left running without a lease (`policy/shutdown.py`) are recorded in a file for the
-agent's next run. The file is in the runtime directory, a tmpfs, so writing it never waits for a disk and a
-reboot discards it. Without the file, the restarted agent must obtain a majority before its watchdog fires.
+Hierarchies that were left running without a lease (`agent.core.policy.planned.shutdown`) are recorded in a
+file for the agent's next run. The file is in the runtime directory, a tmpfs, so writing it never waits for a
+disk and a reboot discards it. Without the file, the restarted agent must obtain a majority before its
+watchdog fires.
 
 Invariants:
 - After every step of the core, both timers receive the self-fence deadline, which is never later than the end

@@ -1,4 +1,4 @@
-"""The agent's durable files: the state database, the journal and the notice log.
+"""The agent's durable files: the state database, the journal, the notice log and the stored documents.
 
 Start at `stores`, which lists everything that a node stores.
 """

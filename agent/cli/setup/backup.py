@@ -1,6 +1,6 @@
 """`kage backup create | restore`: save or restore the cluster configuration, its history and the cluster key.
 
-The module `bundle` defines the contents of the backup file.
+`agent.provision.exchange.bundle` defines the contents of the backup file.
 
 Invariants:
 - A restore never installs a configuration or key that differs from the one used by a running agent, whether

@@ -1,1 +1,4 @@
-"""The cluster-wide records of guided operations, and the requests that they exclude."""
+"""The cluster-wide records of guided operations, and the requests that they exclude.
+
+Start at `gate`.
+"""

@@ -2,7 +2,7 @@
 
 Invariants:
 - Each node injects the fault into itself, so all of the cluster's safety rules still apply.
-- Every drill ends automatically, even if the client or node that requested it is gone (see `drill_cleanup`).
+- Every drill ends automatically, even if the client or node that requested it is gone (see `cleanup`).
 - A drill that would cost quorum, or whose move fails the checks of a switchover, starts only if it is forced.
 """
 

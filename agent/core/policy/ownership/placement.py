@@ -2,7 +2,7 @@
 
 Every node applies the same rules to its own view of the cluster, and acts only for itself. A hierarchy that
 is held out of service stays stopped, and a live owner keeps its hierarchy. Otherwise the eligible nodes are
-ranked by the criteria in `move_rules`.
+ranked by the criteria in `policy.moves.move_rules`.
 
 A node waits one `dead_after` for each node ranked before it, so that a preferred node that never takes over
 cannot keep the hierarchy down. The wait starts when the first node is able to obtain votes. It is longer in a
