@@ -1,4 +1,7 @@
-"""A voter that decides about incidents with the code on PYTHONPATH. Each line of stdin is one call."""
+"""A voter that decides about incidents with the previous release's code, which must be on PYTHONPATH.
+
+The imports use that release's module paths. Each line of stdin is one call.
+"""
 
 import json
 import sys

@@ -17,9 +17,15 @@ from unittest.mock import patch
 
 from agent.api.client import AgentClient
 from agent.cli.main import main
-from agent.protect import cluster, tables
-from agent.protect.cluster import RejectedError
-from agent.protect.data import storage
+
+# The interpreter of an installed package does not find the tests. Its own product code keeps precedence.
+sys.path.append(str(Path(__file__).parents[2]))
+from tests.released.moved_modules import import_moved
+
+cluster = import_moved("agent.protect.cluster")
+storage = import_moved("agent.protect.data.storage")
+tables = import_moved("agent.protect.tables")
+RejectedError = cluster.RejectedError
 
 
 def render(self: storage.Storage) -> str:
@@ -83,10 +89,10 @@ if __name__ == "__main__":
     patch.object(base, "add", with_fault(base.add, RejectedError, fault)).start()
     patch.object(base, "change", with_fault(base.change, RejectedError, fault)).start()
     if hasattr(base, "change_host"):  # The driver also runs the code of 0.3.0.
-        from agent.api.requests import hosts as messages
-        from agent.guided.hosts import system
-        from agent.protect.unprotect.inventory import Inventory
-        from agent.system.processes import programs
+        messages = import_moved("agent.api.requests.hosts")
+        system = import_moved("agent.guided.hosts.system")
+        Inventory = import_moved("agent.protect.unprotect.inventory").Inventory
+        programs = import_moved("agent.system.processes.programs")
 
         patch.object(
             Inventory, "_is_on_mirror", lambda _, tag: tag.endswith(("-mirror", "-filesystem"))
