@@ -93,7 +93,7 @@ chcon -t unlabeled_t /mnt/deep/point
 /opt/kagemusha/bin/python -I - <<'END'
 import subprocess
 from pathlib import Path
-from agent.protect import context_mount
+from agent.protect.data import context_mount
 from agent.guided.hosts.tree_copy import TreeCopy, differs
 from agent.backups.restore.staging import StagedCopy, Tree
 from agent.guided.hosts.directories import put_back

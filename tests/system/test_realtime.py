@@ -90,7 +90,7 @@ def test_boottime_matches_kernel_uptime_and_is_monotonic() -> None:
 AGENT_THREADS_PROGRAM = """
 import asyncio, os
 from agent.fencing.watchdog import Watchdog
-from agent.system import command
+from agent.system.processes import command
 from agent.system.processes.realtime import enable_realtime
 from agent.system.threads import STARTER, start_thread
 
@@ -105,7 +105,7 @@ with STARTER.running():
 
 NICENESS_PROGRAM = """
 import asyncio, os, subprocess
-from agent.system import command
+from agent.system.processes import command
 from agent.system.processes.realtime import enable_realtime
 from agent.system.threads import STARTER, start_thread
 
