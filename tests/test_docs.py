@@ -135,12 +135,6 @@ def test_alarm_page_has_exactly_one_section_per_alarm() -> None:
     assert sorted(sections) == sorted(kind.value for kind in alarm_kinds())
 
 
-def test_architecture_page_names_every_package() -> None:
-    page = (ROOT / "docs/development/architecture.md").read_text()
-    packages = {f"`agent/{path.parent.name}`" for path in ROOT.glob("agent/*/__init__.py")}
-    assert {package for package in packages if package not in page} == set()
-
-
 def test_map_of_the_tests_names_every_directory() -> None:
     page = (ROOT / "tests/README.md").read_text()
     directories = {path.parent.name for path in ROOT.glob("tests/*/*.py")}

@@ -46,7 +46,7 @@ class KitExecutor:
         redact: Callable[[str], str] = str,
         activity: ActivityLog | None = None,
         longest_start_ms: Callable[[Tag], int] = lambda _tag: 0,
-        check_start: Callable[[Tag], str] = lambda _tag: "",
+        check_start: Callable[[Tag], str],
         overtime: Overtime | None = None,
         prepare_start: Callable[[Tag], Awaitable[None]] = lambda _tag: asyncio.sleep(0),
     ) -> None:

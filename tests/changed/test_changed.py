@@ -23,7 +23,7 @@ from tests.support.capabilities import needs, program
 
 PROJECT = Path(__file__).parents[2]
 SOURCES = {
-    "agent/server/main.py": "",
+    "agent/api/server.py": "",
     "recovery_kits/aws/retry.py": "",
     "recovery_kits/ebs/__init__.py": "from recovery_kits.ebs.kit import EbsKit",
     "recovery_kits/ebs/kit.py": "from recovery_kits.aws import (\n    retry,  # A comment.\n)",
@@ -32,7 +32,7 @@ SOURCES = {
     "tests/api/test_routes.py": "from tests.support.agent import start",
     "tests/cli/conftest.py": "from tests.support.agent import start",
     "tests/cli/show/test_status.py": "",
-    "tests/cli/test_serve.py": "def test_serve():\n    import agent.server.main",
+    "tests/cli/test_serve.py": "def test_serve():\n    import agent.api.server",
     "tests/config/good.toml": "",
     "tests/config/test_load.py": "from recovery_kits.ip import IpKit\ndef unfinished(",
     "tests/kits/attachment/conftest.py": "from tests.kits.attachment.volume import Volume",
@@ -66,7 +66,7 @@ def stems(paths: set[str]) -> str:
         ("recovery_kits/ip/README.md", "", ""),
         ("recovery_kits/ebs/kit.py", "attach", ""),
         ("recovery_kits/aws/retry.py", "attach", ""),
-        ("agent/server/main.py", "routes", "serve"),
+        ("agent/api/server.py", "routes", "serve"),
         ("agent/cli/show/templates/status.txt", "status", ""),
         ("tests/api/test_routes.py", "routes", ""),
         ("tests/api/test_deleted.py", "", ""),
@@ -83,7 +83,7 @@ def test_changed_file_selects_nearest_tests(tmp_path: Path, changed: str, own: s
 
 
 def test_types_are_checked_only_if_typed_code_changed(tmp_path: Path) -> None:
-    assert select(tmp_path, ["agent/server/main.py", "README.md"]).types
+    assert select(tmp_path, ["agent/api/server.py", "README.md"]).types
     assert not select(tmp_path, ["tests/api/test_routes.py", "recovery_kits/ip/README.md"]).types
 
 

@@ -16,4 +16,4 @@ def test_installation_neither_loads_a_policy_nor_changes_the_mode() -> None:
     files = [path for top in ("packages/scripts", "systemd") for path in (PROJECT / top).rglob("*")]
     commands = re.compile(r"\b(semodule|semanage|load_policy|setenforce|setsebool)\b|/sys/fs/selinux")
     assert PROJECT / "packages/scripts/common.sh" in files
-    assert [path for path in files if path.is_file() and commands.search(path.read_text())] == []
+    assert [path for path in files if path.is_file() and commands.search(path.read_text("latin-1"))] == []

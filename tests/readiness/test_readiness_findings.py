@@ -98,7 +98,7 @@ async def test_scheduled_check_records_a_problem_with_its_effects(tmp_path, chec
         for _ in range(2):
             await readiness._check_and_record([name], is_requested=False)
         assert "it is broken" in readiness.known.problems_of(standby.me, name)
-        assert ("it is broken" in await standby._move_targets._find_start_problems(name)) == postpones
+        assert ("it is broken" in await standby.move_targets._find_start_problems(name)) == postpones
 
 
 @on_loop

@@ -58,7 +58,7 @@ def test_directory_above_the_limit_is_listed_and_hides_no_other(
 @on_loop
 async def test_owner_serves_no_file_that_identifies_its_host(tmp_path: Path) -> None:
     async with pair(tmp_path) as agents:
-        owner, _ = (service.ConfigFiles(agent.context, agent.readiness) for agent in agents)
+        owner, _ = (service.ConfigFiles(agent.context, agent.readiness.application_files) for agent in agents)
         (name,) = agents[0].node.context.machines
         assert (await owner.submit(PEER, FileRequest("compare", name))).surveyed == []
         manifest = await agents[1].rpc.call(ME, service.GET_MANIFEST, name)
@@ -74,7 +74,7 @@ async def test_data_named_after_the_owner_is_a_note(tmp_path: Path, monkeypatch:
     (data,) = create(tmp_path, "data/mnesia/rabbit@first")
     async with pair(tmp_path) as agents:
         monkeypatch.setattr(agents[0].readiness, "storage_roots", lambda _name: [tmp_path / "data"])
-        owner, _ = (service.ConfigFiles(agent.context, agent.readiness) for agent in agents)
+        owner, _ = (service.ConfigFiles(agent.context, agent.readiness.application_files) for agent in agents)
         (name,) = agents[0].node.context.machines
         (note,) = (await owner.submit(PEER, FileRequest("compare", name))).notes
         assert f"the host name first is part of {data}" in note
@@ -208,7 +208,9 @@ def test_walks_are_shared_between_scopes_but_exclusions_are_not(etc: Path, monke
 async def test_search_does_not_repeat_that_a_needed_file_is_missing(tmp_path, on_standby, is_noted) -> None:
     report = FileReport(surveyed=[Difference("/etc/shells", FileState(mode=0o644), on_standby)])
     async with pair(tmp_path) as agents:
-        owner, standby = (service.ConfigFiles(agent.context, agent.readiness) for agent in agents)
+        owner, standby = (
+            service.ConfigFiles(agent.context, agent.readiness.application_files) for agent in agents
+        )
         standby.search._submit = AsyncMock(return_value=report)
         (name,) = agents[0].node.context.machines
         assert (await owner.search.find_notes({PEER: [name]}, 30))[PEER][name]
@@ -223,7 +225,7 @@ async def test_search_surveys_each_host_once_and_the_next_search_again(tmp_path,
     versions = iter("aa" + "bc" + "dd")  # The owner reads first, and then the standby.
     monkeypatch.setattr(survey, "_describe", lambda *_: FileState(digest="d", shared_digest=next(versions)))
     async with pair(tmp_path) as agents:
-        owner, _ = (service.ConfigFiles(agent.context, agent.readiness) for agent in agents)
+        owner, _ = (service.ConfigFiles(agent.context, agent.readiness.application_files) for agent in agents)
         (name,) = agents[0].node.context.machines
         assert await owner.search.find_notes({PEER: [name] * 3}, 30) == {PEER: {name: []}}
         notes = (await owner.search.find_notes({PEER: [name] * 3}, 30))[PEER][name]

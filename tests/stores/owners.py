@@ -162,7 +162,7 @@ OWNERS = {
     ),
     StoreKind.ANNOUNCEMENTS: Owner(
         b'{"event": true}',
-        ScheduledEventMonitor,
+        lambda context: ScheduledEventMonitor(context, moves=Mock(), host_event_due=Mock()),
         lambda owner: owner._decisions,
         ScheduledEventMonitor.load_decisions,
     ),

@@ -228,4 +228,4 @@ def test_pipe_directory_and_loop_are_not_read(tmp_path):
 )
 def test_difference_says_why_a_file_is_not_compared_by_expiry(owners, expected):
     fact = Fingerprint(about="web", kind="file", name="/etc/site.pem", value=owners)
-    assert f"differs: {expected}" in differences._mismatch(fact, "contents 0123456789ab", "a").problem
+    assert f"differs: {expected}" in differences._mismatch(fact, "contents 0123456789ab", "a", "web").problem
