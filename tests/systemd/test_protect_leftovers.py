@@ -111,6 +111,9 @@ def test_doctor_secures_what_release_0_4_has_published(cluster: Cluster) -> None
     active = cluster.boxes["db-01"]
     kage(cluster, "unprotect app --yes", code=0)
     erase_mirror(cluster)
+    # Release 0.4.0 rejects the table of a receipt, and reads only its comment.
+    shell(active, "sed '/^.unprotected/,/^$/d' /etc/kagemusha/cluster.toml >/run/older.toml")
+    active.run("kage", "config", "apply", "/run/older.toml")
     released = f"env WITH_NEWER_AGENT=1 PYTHONPATH={checkout(RELEASE)} {sys.executable} {DRIVER} ''"
     shell(active, f"{released} {PROTECT}; {released} unprotect app --yes")
     assert published(cluster) == {"data.before-kagemusha/payroll"}
