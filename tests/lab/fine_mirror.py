@@ -40,9 +40,9 @@ class TrappedMirrorLab(MirrorLab):
 class FineMirror(RecordedMirror):
     """A new mirror in service on its first node, with the acknowledged writes recorded on the host."""
 
-    def __init__(self, lab, **parameters):
+    def __init__(self, lab, dead_after_ms=6_000, **parameters):
         self.lab, self.mirror, self.history = lab, TrappedMirrorLab(lab, **parameters), WriteHistory()
-        self.mirror.dead_after_ms = 6_000
+        self.mirror.dead_after_ms = dead_after_ms
         self.source, self.target = lab.nodes[:2]
         self._writers, self._cuts, self.is_light = None, 0, False
         if len(lab.nodes) == len(NODES):

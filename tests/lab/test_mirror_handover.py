@@ -8,6 +8,7 @@ from recovery_kits.mirror.fine.helper import PROCESS_NAME
 from tests.lab.fine_mirror import BLOCKS, fine_mirror
 from tests.lab.guest import poll_until
 from tests.lab.lab import ADDRESSES
+from tests.lab.mirror_lab import DEAD_AFTER_MS
 from tests.lab.recorded_mirror import FEW_BLOCKS, recorded_mirror
 from tests.lab.writes import TIMEOUT_S
 
@@ -18,7 +19,7 @@ pytestmark = [
     pytest.mark.usefixtures("built"),
 ]
 
-GROWING = {"disk": "/dev/dm-0", "leg_mb": 310}
+GROWING = {"disk": "/dev/dm-0", "leg_mb": 310, "dead_after_ms": DEAD_AFTER_MS}
 
 
 @pytest.mark.parametrize("mode", ["sync", "async"])
