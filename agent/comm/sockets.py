@@ -16,7 +16,6 @@ _BACKLOG = 16
 _IP_MTU, _IPV6_MTU = 14, 24
 _MAX_PACKET_BYTES = 65_535
 # Segments of this size fit the minimum MTU of IPv6, so they pass a network that silently drops large packets.
-# The limit is announced in the handshake, so it also applies to a peer of an earlier release.
 _MAX_SEGMENT_BYTES = 1_200
 UDP_OVERHEAD_BYTES = {4: 28, 6: 48}  # The length of the IP and UDP headers, by IP version.
 

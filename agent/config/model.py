@@ -133,7 +133,7 @@ class Config:
     text: str = field(repr=False)
     # Hash of the parsed content, as 12 hex digits. It ignores comments, line endings and the order of keys.
     digest: str
-    text_digest: str  # Hash of the raw text, which agents of version 0.1 compare.
+    text_digest: str  # Hash of the raw text, which names the version on which a change is based.
     # Hash of the order of those tables whose order has an effect. `digest` must not cover it, because agents
     # of earlier releases compare that.
     order: str = ""

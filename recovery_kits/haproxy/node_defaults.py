@@ -1,8 +1,4 @@
-"""The node-local default of `trusted_proxies`, which comes from the agent's environment.
-
-Earlier releases cannot read that key, so it can be set only after a rolling upgrade. They ignore the
-variable, which therefore preserves a proxy's forwarding headers from the start of the first upgraded agent.
-"""
+"""The node-local default of `trusted_proxies`, which comes from the agent's environment."""
 
 from __future__ import annotations
 

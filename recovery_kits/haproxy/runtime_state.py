@@ -199,7 +199,7 @@ class ServedPools:
         until = None if for_s is None else time.time() + float(for_s)
         if verb == PLACED:
             return await self._place(arguments, until)
-        version = int(arguments.get("version") or time.time() * 1_000)  # Earlier releases send none.
+        version = int(arguments.get("version") or time.time() * 1_000)
         if verb == "rule":
             switch = RuleOverride(on=arguments["on"] == "yes", until=until, version=version)
             await asyncio.to_thread(self._rule_overrides.store, name, switch)

@@ -18,5 +18,5 @@ class ServiceView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def is_untested(service: ServiceView | None) -> bool:
-    """Return whether a node reports that it has no record of serving clients. An older agent reports none."""
+    """Return whether a node reports that it has no record of serving clients."""
     return service is not None and service.served_time is None

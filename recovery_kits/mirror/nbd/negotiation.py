@@ -156,10 +156,7 @@ async def request_tls(wire: Wire) -> None:
     await wire.send(protocol.OPTION.pack(protocol.OPTION_MAGIC, protocol.OPTION_START_TLS, 0))
     kind, _ = await _read_option_reply(wire, protocol.OPTION_START_TLS)
     if kind != protocol.ACK:
-        remedy = (
-            "Run `kage mirror encrypt`, or set `tls = true` if the disk server's node runs Kagemusha 0.1.0"
-        )
-        raise wire.error(f"the disk server does not offer TLS. {remedy}")
+        raise wire.error("the disk server does not offer TLS. Run `kage mirror encrypt`")
 
 
 async def select_export(wire: Wire, name: str) -> ExportInfo:

@@ -169,7 +169,7 @@ async def test_tls_mismatch_error_explains_which_end_lacks_tls(place: NbdSandbox
         await negotiate("127.0.0.1", closed.port, "dir1", timeout_s=TIMEOUT_S)
     with pytest.raises(NbdError, match=r"requires TLS\. Check that `tls` is the same"):
         await open_via_relay(place, closed, None)
-    with pytest.raises(NbdError, match=r"does not offer TLS\. Run `kage mirror encrypt`"):
+    with pytest.raises(NbdError, match=r"does not offer TLS\. Run `kage mirror encrypt`$"):
         await open_via_relay(place, clear, NODE_CREDENTIALS)
 
 
