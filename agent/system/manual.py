@@ -17,8 +17,8 @@ def find_manual(code: Path, prefix: str, user_prefix: str) -> Path:
     `code` contains the package `agent`, and the prefixes are those at which pip installs data files. For a
     checkout, the result is empty, so that a page is named by its path in the repository.
     """
-    if prefix == _PACKAGE_PREFIX:
-        return Path("/usr", _DIRECTORY)
+    if prefix.endswith(_PACKAGE_PREFIX):  # The package may only be unpacked, for `kage upgrade --plan`.
+        return Path(f"{prefix.removesuffix(_PACKAGE_PREFIX)}/usr", _DIRECTORY)
     if (code / "pyproject.toml").exists() and (code / _INDEX).exists():
         return Path()
     if code.is_relative_to(user_prefix) and not code.is_relative_to(prefix):

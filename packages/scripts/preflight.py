@@ -40,7 +40,9 @@ Upgrade the cluster in one of two ways:
   1. Upgrade every node and worker to {oldest}, one at a time. Then install this package.
   2. Run `systemctl stop kagemusha` on ALL nodes and workers, install this package on all of them, and
      only then start the agents. If a node is older than 0.3.0, first stop the services and reboot.
-See "Upgrade an older cluster" in this package's /usr/share/doc/kagemusha/docs/how-to/upgrade.md."""
+First read "Upgrade an older cluster" in this package's manual, which lists the actions that your release
+needs. Unpack the package with `dpkg-deb --extract FILE new` or `rpm2cpio FILE | cpio -idD new`, and open
+new/usr/share/doc/kagemusha/docs/how-to/upgrade.md."""
 NBDKIT = """\
 nbdkit (process {pid}), which release 0.1.0 or 0.2.0 started, serves the mirror {tag}.
 If release 0.3.0 or later is installed, its running agent replaces that server:

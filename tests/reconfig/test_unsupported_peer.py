@@ -63,7 +63,11 @@ def test_configuration_change_is_refused_until_peer_is_upgraded(old_nodes: set[s
 def test_status_names_the_peer_and_no_planned_move_reaches_it() -> None:
     async def scenario(cluster: VirtualCluster) -> None:
         await cluster.start(OLD)
-        assert REFUSAL in (await cluster["a"].kage("status")).stdout
+        cluster["b"].agent.comm.config_digest = "of-the-bytes"  # The first release computes it otherwise.
+        await asyncio.sleep(2)
+        status = (await cluster["a"].kage("status")).stdout
+        assert REFUSAL in status
+        assert "different active configuration" not in status
         for command in (("switchover", "app"), ("switchover", "app", "--node", "b", "--force"), ("leave",)):
             result = await cluster["a"].kage(*command)
             assert result.code != 0

@@ -18,6 +18,7 @@ PAGE = re.compile(r"\b(docs|examples|recovery_kits)/[\w/-]+\.md")
     ("code", "prefix", "expected"),
     [
         ("/opt/kagemusha/lib/python3.11/site-packages", "/opt/kagemusha", "/usr/share/doc/kagemusha"),
+        ("/new/opt/kagemusha/lib/site-packages", "/new/opt/kagemusha", "/new/usr/share/doc/kagemusha"),
         ("/srv/env/lib/python3.11/site-packages", "/srv/env", "/srv/env/share/doc/kagemusha"),
         ("/usr/local/lib/python3.11/dist-packages", "/usr", "/usr/local/share/doc/kagemusha"),
         ("/home/a/.local/lib/python3.11/site-packages", "/usr", "/home/a/.local/share/doc/kagemusha"),

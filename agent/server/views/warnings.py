@@ -91,7 +91,9 @@ def _observe(
         yield "key-mismatch", KEY_FILE, message("key-mismatch", node=me, count=dropped, nodes=missing)
     if not services.config_coordinator.is_changing:  # The nodes activate a change one after another.
         for peer, info in agent.comm.peer_info().items():
-            if info.config_digest != agent.config.digest and peer not in missing:
+            # An unsupported peer has its own warning, and may compute another digest for the same file.
+            is_comparable = peer not in missing and not state.peers[peer].is_unsupported
+            if is_comparable and info.config_digest != agent.config.digest:
                 yield (
                     Kind.CONFIG_APART.value,
                     peer,
