@@ -54,7 +54,7 @@ class Register:
     suspects: tuple[NodeId, ...] = ()
     # Nodes whose replica has every acknowledged write; empty if there is no replica.
     in_sync: tuple[NodeId, ...] = ()
-    definition: Definition | None = None  # None until it is recorded, or if an older agent dropped it
+    definition: Definition | None = None  # None until it is recorded, or if an unsupported peer dropped it
     generations: tuple[Generation, ...] = ()
 
 
