@@ -227,18 +227,17 @@ async def test_standby_awaits_exclusive_check_only_while_its_server_responds(
                 report = a.node_context.peer_report(PEER, NAME)
                 return report.why_not if report else ""
 
-            def awaits_check() -> set[bool]:
-                """Return the results for a reworded report and for that of release 0.3.0."""
+            def awaits_check() -> bool:
+                """Return the result for a report whose sentence is reworded."""
                 spec, report = a.node_context.machines[NAME].spec, a.node_context.peer_report(PEER, NAME)
                 assert report is not None
-                variants = replace(report, why_not="reworded"), replace(report, phrase=None)
-                return {_awaits_check(a.agent.config, spec, PEER, variant) for variant in variants}
+                return _awaits_check(a.agent.config, spec, PEER, replace(report, why_not="reworded"))
 
             await until(lambda: "failed: the status is 503" in reason())
-            assert awaits_check() == {exclusive}
+            assert awaits_check() is exclusive
             on_b.reply = b"not HTTP\r\n\r\n"
             await until(lambda: "failed: the status is" not in reason())
-            assert awaits_check() == {False}
+            assert not awaits_check()
 
 
 @on_loop

@@ -17,7 +17,6 @@ from agent.core.protocol_version import CURRENT_VERSION
 from agent.guided import steps
 from agent.guided.hosts.tree_copy import TreeCopy
 from agent.guided.outage import REPETITION_VARIABLE
-from agent.moves.operations.gate import OperationGate
 from agent.protect.cluster import BaseCluster
 from agent.protect.data import growth
 from agent.protect.data.growth import Growth
@@ -288,7 +287,9 @@ def test_commit_is_rolled_back_after_a_change_that_another_node_has_admitted(app
         cluster["b"].edit_config(retune(text))
         assert "` is running on a" in (await app.kage("b", "config reload")).stderr
         cluster["b"].edit_config(text)
-        monkeypatch.setattr(OperationGate, "check_change", lambda *_: asyncio.sleep(0, ""))
+        monkeypatch.setattr(
+            cluster["b"].services.reloader, "check_operations", lambda _: asyncio.sleep(0, "")
+        )
         await app.must("b", edit(app, retune))
         app.is_paused = False
         assert "app has changed since the plan was made" in (await task).stderr

@@ -58,7 +58,7 @@ SLICES: dict[str, tuple[str, ...]] = {
     "terraform": ("terraform/",),
     "ansible": ("ansible/",),
     "packaging": ("packaging/",),
-    "commands": ("cli/",),
+    "commands": ("backups/", "guided/", "protect/", "provision/"),
     "simulation": ("simulation/",),
     **_slice_per_batch("writer-cuts", "concurrent_writers"),
     **_slice_per_batch("cluster-cuts", "mirrored_cluster"),
