@@ -239,7 +239,7 @@ def make_mirror(monkeypatch: pytest.MonkeyPatch, home: Path) -> Kit[Any]:
     world.running = RUNNING
     controls = world.kit._controls
     controls.source = Mock(
-        controllers={"db-02": target}, end_recording=AsyncMock(), apply_resync_limit=AsyncMock()
+        controllers={"db-02": target}, leftover=AsyncMock(), apply_resync_limit=AsyncMock()
     )
     monkeypatch.setattr(controls, "_array", world)
     monkeypatch.setattr(controls, "_require_idle", AsyncMock())

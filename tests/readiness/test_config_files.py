@@ -84,7 +84,7 @@ async def test_own_certificate_is_accepted_only_with_the_same_expiry(
         reply = await owner.readiness.needs._handle_needs_request(name)
         certificate(path, days)
         difference = Difference(str(path), on_owner, disk.read_content(path, Scope()).state)
-        files = service.ConfigFiles(standby.context, standby.readiness)
+        files = service.ConfigFiles(standby.context, standby.readiness.application_files)
         files._context = Mock(rpc=Mock(call=AsyncMock(return_value=reply)))
         assert await files._find_own_certificates(ME, name, [difference]) == [str(path)] * is_accepted
 
@@ -94,7 +94,7 @@ async def test_own_certificate_is_accepted_only_with_the_same_expiry(
 async def test_file_that_is_not_compared_is_neither_served_nor_changed(tmp_path: Path) -> None:
     path, difference, _ = prepare(tmp_path)
     async with pair(tmp_path) as agents:
-        owner, _ = (service.ConfigFiles(agent.context, agent.readiness) for agent in agents)
+        owner, _ = (service.ConfigFiles(agent.context, agent.readiness.application_files) for agent in agents)
         (name,) = agents[0].node.context.machines
         assert not (await owner.submit(PEER, FileRequest("compare", name))).error
         removal = FileRequest("copy", name, replace(difference, on_owner=None))

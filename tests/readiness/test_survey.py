@@ -73,7 +73,9 @@ async def test_data_named_after_the_owner_is_a_note(tmp_path: Path, monkeypatch:
     monkeypatch.setattr("socket.gethostname", lambda: "first")
     (data,) = create(tmp_path, "data/mnesia/rabbit@first")
     async with pair(tmp_path) as agents:
-        monkeypatch.setattr(agents[0].readiness, "storage_roots", lambda _name: [tmp_path / "data"])
+        monkeypatch.setattr(
+            agents[0].readiness.application_files, "storage_roots", lambda _name: [tmp_path / "data"]
+        )
         owner, _ = (service.ConfigFiles(agent.context, agent.readiness.application_files) for agent in agents)
         (name,) = agents[0].node.context.machines
         (note,) = (await owner.submit(PEER, FileRequest("compare", name))).notes

@@ -43,11 +43,11 @@ async def test_returning_node_activates_missed_configuration(tmp_path: Path, tex
 
 
 @on_loop
-async def test_apply_advises_manual_copy_for_peer_of_unknown_version(tmp_path: Path, text: str) -> None:
+async def test_apply_is_accepted_beside_a_peer_that_was_never_heard(tmp_path: Path, text: str) -> None:
     async with running_node(tmp_path / "a", ME, text) as a:  # Node a has never been connected to b.
         result = await a.coordinator.apply(text + WEB, dry_run=False)
         assert result.accepted
-        assert fields(result, "apply-later-by-hand") == {"node": "b", "source": str(a.file)}
+        assert fields(result, "apply-later") == {"node": "b"}
 
 
 @on_loop
