@@ -142,7 +142,7 @@ def check_typos_stay_on_the_owner_although_the_reloads_succeed(owner, standby):
 def check_nothing_follows_while_the_standby_would_lack_something(owner, standby):
     shell(owner, f"mkdir /var/log/shop; sed -i 's,^tpyo,access_log /var/log/shop/access;,; s/v2/v3/' {SITE}")
     shell(owner, "echo second >/etc/login/password; systemctl restart nginx")
-    await_finding(owner, "also needs the changed /etc/login/password")
+    await_finding(owner, "has not loaded /etc/login/password")  # The database may use that file too.
     assert ready(owner, "--copy /etc/login/password --yes")[0] == 0
     await_finding(owner, "they name /var/log/shop, which the standby lacks")
     assert "v2" in standby.run("cat", SITE)

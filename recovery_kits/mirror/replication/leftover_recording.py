@@ -26,6 +26,7 @@ from pathlib import Path
 
 import msgspec
 
+from agent.decoding import decode_json
 from agent.system.blocking import BlockingRunner
 from recovery_kits.mirror.md.array import Array
 from recovery_kits.mirror.md.chunks import Chunks
@@ -55,7 +56,7 @@ class Subject(msgspec.Struct, frozen=True):
 def read_subject(directory: Path) -> Subject | None:
     """Return the subject of the record in `directory`, or None if it is missing or invalid."""
     try:
-        return msgspec.json.decode((directory / "subject").read_bytes(), type=Subject)
+        return decode_json((directory / "subject").read_bytes(), type=Subject)
     except (FileNotFoundError, msgspec.DecodeError):
         return None
 
