@@ -38,7 +38,8 @@ def test_switchover_behind_firewall_fails_and_way_back_succeeds(cluster: Cluster
     cluster.wait_eligible("db-02")
     cluster.machines["db-02"].run("nft", FIREWALL)
     with pytest.raises(CommandFailedError, match=f"does not answer db-01 at {VIRTUAL_ADDRESS}:{PORT}"):
-        cluster.kage_text("db-01", "switchover", HIERARCHY)
+        # No return follows a forced move, so the service stays behind the firewall.
+        cluster.kage_text("db-01", "switchover", HIERARCHY, "--node", "db-02", "--force")
     assert paths(cluster, "db-01") == {"db-02": "ok", "db-01": "failed"}
     assert {cluster.kage(node, "status")["health"]["state"] for node in cluster.nodes} == {"down"}
     assert cluster.in_service("db-02")

@@ -154,6 +154,11 @@ def test_first_screen_explains_mirror_resync(dark: Cluster, browser: Any) -> Non
         3 * TIMEOUT_S,
         "both kits report",
     )
+    dark.wait_until(
+        lambda: "must first hear from" not in dark.hierarchy("db-01").nodes["db-01"].why_not,
+        TIMEOUT_S,
+        "db-01 has heard from every voter",
+    )
     dark.kage("db-01", "mirror", "force", "mirror-dir1", "db-01", "--lose-writes-of", "")
     with overview(browser, dark, "db-01") as page:
         values = {"node": "db-02", "in_sync": "db-01"}
