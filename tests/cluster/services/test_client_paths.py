@@ -64,6 +64,6 @@ def test_switchover_behind_new_firewall_returns(cluster: Cluster) -> None:
     cluster.wait_eligible("db-02")
     cluster.machines["db-02"].run("nft", FIREWALL)
     with pytest.raises(CommandFailedError, match="has returned to db-01"):
-        cluster.kage_text("db-01", "switchover", HIERARCHY)
+        cluster.kage_text("db-01", "switchover", HIERARCHY, "--node", "db-02")
     assert cluster.in_service("db-01")
     assert paths(cluster, "db-01") == working
