@@ -1,4 +1,4 @@
-"""What the guided commands share: a plan of repeatable steps, the claim on a hierarchy, and changes to hosts.
+"""The shared parts of the guided commands: repeatable steps, claims on hierarchies, and changes to hosts.
 
 Start at `steps`, which shows a plan, asks for confirmation and applies it.
 """

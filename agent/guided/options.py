@@ -8,7 +8,7 @@ from pathlib import Path
 
 @dataclass(frozen=True, kw_only=True)
 class PlanOptions:
-    """How a command shows and confirms its plan."""
+    """The options with which a command shows and confirms its plan."""
 
     dry_run: bool  # Show the plan, and change nothing.
     yes: bool  # Apply the plan without asking.

@@ -116,3 +116,17 @@ def test_change_of_voters_is_refused_beside_unsupported_peer() -> None:
     context = world.node(A).context
     after = replace(context.state.cluster, replaced=(C,), voters_mark="next")
     assert "too old" in context.authority.membership_change_rejection(after, FOREVER)
+
+
+def test_forced_quorum_is_refused_beside_unsupported_survivor() -> None:
+    lost = (C, NodeId("db-04"))
+    world = running_with({B: TOO_OLD}, nodes=(A, B, *lost), quorum=Quorum.MAJORITY)
+    for node in lost:
+        world.power_off(node)
+    world.run(30_000)
+    world.boot(A)  # The owner has self-fenced without its majority.
+    world.run(30_000)
+    node = world.node(A)
+    before = node.state.cluster
+    after = replace(before, nodes=(A, B), replaced=lost, forced=lost, voters_mark="next")
+    assert "too old" in node.context.authority.membership_change_rejection(after, node.state.stepped_at)

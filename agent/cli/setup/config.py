@@ -39,7 +39,7 @@ _HEADING = re.compile(rf"\A(?:{_HEADING_LINE}(?:# note: .*\n)*)+")
 
 @dataclass(frozen=True, kw_only=True)
 class ChangeOptions:
-    """How a command submits a configuration change and waits for it."""
+    """The options with which a command submits a configuration change and waits for it."""
 
     socket: Path
     json: bool
