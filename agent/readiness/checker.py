@@ -45,6 +45,7 @@ from agent.executor.starts.takeover import Expectations, TakeoverVerifier
 from agent.i18n import in_english
 from agent.readiness.application_files import ApplicationFiles
 from agent.readiness.comparison.fingerprint import days_left
+from agent.readiness.comparison.hazards import find_hazards
 from agent.readiness.comparison.needs import COMPARE, GET_NEEDS, Kits, OwnerNeeds, doubt
 from agent.readiness.comparison.selinux import SELINUX
 from agent.readiness.findings import describe_with_remedy, sort_findings, to_shortfall
@@ -307,13 +308,14 @@ class Readiness:
         active = {tag for tag in kits if node.context.resource_is_active(tag)}
 
         arriving = {str(tag): unavailable_parts(cluster, kits, tag, active) for tag in tags}
-        validated, (compared, needs) = await asyncio.gather(
+        validated, (compared, needs), hazards = await asyncio.gather(
             validation_findings(cluster, kits, tags, active, probes=self._probes(), aws=self._aws()),
             self._compare(owner, spec.name, arriving),
+            find_hazards(self.needs.hazards.on_standby, spec.name, self.needs.scope(spec.name)),
         )
         unproved = [(tag, note) for tag in tags for note in unproved_access(kits[tag])]
         unproved += [(tag, finding) for tag, finding in validated if finding.note]
-        found = list(compared)
+        found = [*compared, *hazards]
         if owner is not None and needs is not None:
             essential = await self.essentials.check(owner, spec.name, needs, is_fresh=is_requested)
             # These say more about a missing item than its fingerprint does.
@@ -385,6 +387,7 @@ class Readiness:
             owner, name, needs.selinux, scope=self.needs.scope(name)
         )
         found += [(SELINUX, finding) for finding in of_selinux]
+        found += needs.hazards
         if needs.extended_lease_ms:
             found.append((DELAY, _delay(owner, needs.extended_lease_ms)))
         return found, needs

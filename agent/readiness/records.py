@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from agent.api.reports.readiness_checks import SETTINGS_CHECKS, CheckId
+from agent.api.reports.readiness_checks import HAZARD_CHECKS, SETTINGS_CHECKS, CheckId
 from agent.core.effects import Kind, Notice, Severity, notify
 from agent.core.enums import ReadinessState
 from agent.core.events import ReadinessChecked
@@ -99,9 +99,9 @@ class ReadinessRecords:
             self._quiet_until_s.pop(name, None)
         if self._records != self._published:
             self._published = dict(self._records)
-            # The peers get only the first few problems, among which settings must not hide a graver one.
+            # The peers get only the first few problems, among which a mild one must not hide a graver one.
             problems = {
-                name: sorted(record.shortfalls, key=lambda found: found.check in SETTINGS_CHECKS)
+                name: sorted(record.shortfalls, key=_rank_by_gravity)
                 for name, record in self._records.items()
             }
             self._known.publish(
@@ -153,6 +153,10 @@ class ReadinessRecords:
             return True
         is_reworded = {found.problem for found in old} != {found.problem for found in new}
         return is_reworded and time.monotonic() >= self._quiet_until_s.get(name, 0.0)
+
+
+def _rank_by_gravity(found: Shortfall) -> tuple[bool, bool]:
+    return found.check in SETTINGS_CHECKS, found.check in HAZARD_CHECKS
 
 
 def _separate(found: Shortfall) -> Shortfall:

@@ -42,6 +42,7 @@ def test_differing_code_or_account_is_a_problem(check: CheckId) -> None:
     [
         (CheckId.CHANGED_ON_OWNER, "settings-differ"),
         (CheckId.CONFLICT, "settings-differ"),
+        (CheckId.DATA_STAYS_BEHIND, "settings-differ"),
         (CheckId.NEEDED_FILE, ""),
     ],
 )

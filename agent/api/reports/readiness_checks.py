@@ -50,6 +50,7 @@ class CheckId(StrEnum):
     ACCOUNT_DIFFERS = "account-differs"
     SELINUX_DIFFERS = "selinux-differs"
     CERTIFICATE = "certificate"
+    DATA_STAYS_BEHIND = "data-stays-behind"
     INCONCLUSIVE = "inconclusive"
     STOP_OBSTACLE = "stop-obstacle"
     SHARED_CERTIFICATE = "shared-certificate"
@@ -88,10 +89,14 @@ class Effect(NamedTuple):
     is_last_choice: bool = False  # If no standby is ready, a switchover chooses this one nevertheless.
     is_passing: bool = False  # The problem may end by itself, so `kage protect` waits.
     is_prominent: bool = False  # The note precedes the others.
+    is_hazard: bool = (
+        False  # The standby can start the service, but its data is at risk.
+    )
 
 
 _PROBLEM = Effect()
 _SETTINGS = Effect(prevents_return=False)  # The previous owner has just served with its own settings.
+_HAZARD = Effect(prevents_return=False, is_hazard=True)
 _FATAL = Effect(move=Move.NO_SWITCHBACK)
 _CERTAIN = Effect(move=Move.REFUSED)
 _ALARMED = Effect(lowers_rank=False, alarm=Alarm.SEPARATE)
@@ -179,6 +184,9 @@ CHECKS: dict[CheckId, Row] = {
         _SETTINGS._replace(move=Move.NO_SWITCHBACK),
     ),
     CheckId.CERTIFICATE: Row("A certificate in `compare` expires within 14 days on the standby.", _PROBLEM),
+    CheckId.DATA_STAYS_BEHIND: Row(
+        "A filesystem, a unit's state or a container's volume would not follow the service.", _HAZARD
+    ),
     CheckId.INCONCLUSIVE: Row(
         "A check gave no result, so the standby is `unknown`.", Effect(alarm=Alarm.NONE, is_passing=True)
     ),
@@ -204,6 +212,7 @@ KIT_CODES = {
 }
 # With only these problems, a standby would run the service, but not with the owner's settings.
 SETTINGS_CHECKS = frozenset(check for check, row in CHECKS.items() if row.effect is _SETTINGS)
+HAZARD_CHECKS = frozenset(check for check, row in CHECKS.items() if row.effect.is_hazard)
 _BY_SUBJECT = {TRIAL: CheckId.TRIAL, "quorum": CheckId.QUORUM, "lease": CheckId.LEASE}
 
 

@@ -17,6 +17,7 @@ from agent.core.node import Node
 from agent.decoding import convert
 from agent.executor.starts.takeover import KIT_TIMEOUT_S, Expectations, TakeoverVerifier
 from agent.readiness.comparison.fingerprint import HostFacts
+from agent.readiness.comparison.hazards import Hazard, HazardSearches, find_hazards
 from agent.readiness.comparison.links import DeployedLink, Deployment, compare_links, find_deployment
 from agent.readiness.comparison.scope import TREE, Scope
 from agent.readiness.comparison.selinux import SelinuxCheck
@@ -63,6 +64,8 @@ class OwnerNeeds(msgspec.Struct, frozen=True, omit_defaults=True):
     # A standby of 0.7.0 applies that earlier rule itself if this is None, so an owner sends an empty list.
     corrections: list[Fingerprint] | None = None
     copies: Copies | None = None  # None if no directory was listed
+    # These are not among the `expectations`, for which a standby of 0.7.0 would prevent a return.
+    hazards: list[Hazard] = msgspec.field(default_factory=list)
 
     def current_fingerprints(self) -> list[Fingerprint]:
         """Return `fingerprints` with the corrections applied."""
@@ -106,6 +109,7 @@ class NeedsCollector:
         self.list_agreed: Callable[[HierarchyId], Awaitable[Collection[str]]] = lambda _: asyncio.sleep(0, ())
         self._read_backups = dict[str, list[str]]()
         self.selinux = SelinuxCheck(node, rpc)
+        self.hazards = HazardSearches()
         rpc.register(GET_NEEDS, self._handle_needs_request)
 
     def tags(self, name: str) -> list[Tag]:
@@ -162,7 +166,7 @@ class NeedsCollector:
     async def compared_items(self, name: str) -> list[Same]:
         """Return, on the owner, the single items that the standbys compare."""
         if name not in self._served or time.monotonic() - self._served[name][0] > ITEMS_TTL_S:
-            await self._handle_needs_request(name)
+            await self._collect(name)
         return self._served[name][1]
 
     async def compare_links(self, needs: OwnerNeeds, owner: NodeId) -> list[tuple[str, Finding]]:
@@ -177,6 +181,12 @@ class NeedsCollector:
 
     async def _handle_needs_request(self, name: str) -> OwnerNeeds:
         """Handle a standby's request for everything that it needs to take over the hierarchy `name`."""
+        needs, hazards = await asyncio.gather(
+            self._collect(name), find_hazards(self.hazards.on_owner, HierarchyId(name), self.scope(name))
+        )
+        return msgspec.structs.replace(needs, hazards=hazards)
+
+    async def _collect(self, name: str) -> OwnerNeeds:
         cluster, kits, hierarchy = self._node.state.cluster, self._kits(), HierarchyId(name)
         tags, unverified = (
             [tag for tag in self.tags(name) if tag in kits],

@@ -1,0 +1,45 @@
+"""Tests the effects of a known hazard, using two real in-process agents."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from agent.api.reports.readiness_checks import CheckId, effect_of
+from agent.readiness.comparison.hazards import Hazard
+from recovery_kits.contract import Finding
+from tests.readiness.test_readiness import check_now, only_requested_checks, pair  # noqa: F401
+from tests.support.in_process_agent import ME
+from tests.support.waiting import on_loop
+
+pytestmark = pytest.mark.slow
+
+
+async def find_hazard(_name: str) -> list[Hazard]:
+    await asyncio.sleep(0)
+    return [("db", Finding("it stays behind", "", code=CheckId.DATA_STAYS_BEHIND, path="/var/lib/db"))]
+
+
+async def fail(_name: str) -> list[Hazard]:
+    await asyncio.sleep(0)
+    raise OSError(5, "Input/output error")
+
+
+@pytest.mark.parametrize("role", ["on_owner", "on_standby"])
+@on_loop
+async def test_hazard_is_a_problem_that_prevents_no_return_until_it_is_accepted(tmp_path, role) -> None:
+    async with pair(tmp_path) as (owner, standby):
+        needs = (owner if role == "on_owner" else standby).readiness.needs
+        (name,) = standby.node.context.machines
+        getattr(needs.hazards, role).extend([find_hazard, fail])
+        result = await check_now(standby)
+        (problem,) = result.shortfalls
+        assert (problem.check, result.compared_with) == (CheckId.DATA_STAYS_BEHIND, ME)
+        assert not effect_of(problem).prevents_return
+        assert standby.readiness.known.problems_of(standby.me, name) == ["it stays behind"]
+        assert await standby.move_targets._find_start_problems(name) == []
+        assert any("Input/output error" in note for note in result.notes)
+        needs._may_differ = lambda _name: [Path("/var/lib")]
+        assert (await check_now(standby)).shortfalls == []
