@@ -50,6 +50,7 @@ class ApplicationFiles:
             node,
             kits,
             files,
+            run=run,
             facts=self.facts,
             verifier=verifier,
             rpc=rpc,

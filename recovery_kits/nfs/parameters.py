@@ -90,7 +90,7 @@ class NfsParameters:
             ge=10_000,
             le=3_600_000,
         ),
-    ] = 15_000
+    ] = 90_000
 
     def __post_init__(self) -> None:
         for key, duration_ms in (("lease", self.lease_ms), ("grace", self.grace_ms)):

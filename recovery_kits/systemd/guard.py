@@ -6,13 +6,15 @@ OSError. The ownership markers are on a tmpfs, so access to them never waits for
 
 Invariants:
 - The drop-in survives a reboot and the marker does not, so a node always boots as a standby.
-- Deleting a resource leaves its guard installed, because this node's data may be stale.
+- Deleting a resource leaves its guard installed, because this node's data may be stale. Whatever deletes
+  a resource, or finds such a guard, tells the operator how to remove it (`describe_removal`).
 - The guard uses conditions and not assertions or masks, so a skipped start succeeds for package scripts.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
@@ -21,6 +23,7 @@ from weakref import WeakKeyDictionary
 
 from agent.system.files import file_labels
 from agent.system.files.atomic_file import replace_file
+from agent.system.text import shell_word
 from recovery_kits.contract import Run
 from recovery_kits.systemd.timer import PERSISTENCE, advance_stamp
 from recovery_kits.systemd.unit import query_unit
@@ -35,6 +38,10 @@ GUARDABLE = (".service", ".socket", ".timer", ".path", ".target")
 PREFIX = "zz-kagemusha-"  # Drop-ins apply in alphabetical order, and a later one can reset the conditions.
 MAX_UNIT_LENGTH = 227  # The name of a drop-in's temporary file then has 255 characters.
 _RELEASED = "released"
+_SYSTEM_UNIT = re.compile(
+    r"(kagemusha(-(apps|shutdown|softdog))?|systemd-(journald|logind|networkd|resolved|udevd)|dbus|sshd?"
+    r"|networking|NetworkManager)\.(service|socket)|(basic|default|multi-user|network|sysinit)\.target"
+)
 
 
 class _Reloader:
@@ -57,6 +64,16 @@ class _Reloader:
 
 
 _reloaders = WeakKeyDictionary[asyncio.AbstractEventLoop, _Reloader]()
+
+
+def is_system_unit(unit: str) -> bool:
+    """Return whether a node needs the unit in order to be a member of the cluster, or to be administered."""
+    return _SYSTEM_UNIT.fullmatch(unit) is not None
+
+
+def is_guarded_by_default(unit: str) -> bool:
+    """Return whether a unit can be guarded, and a standby remains usable while the unit cannot start."""
+    return unit.endswith(GUARDABLE) and len(unit) <= MAX_UNIT_LENGTH and not is_system_unit(unit)
 
 
 async def install_guard(run: Run, unit: str, mounts: Collection[Path] = (), *, owner: bool = False) -> None:
@@ -101,6 +118,17 @@ async def remove_guard(run: Run, *units: str) -> None:
 def guard_files(unit: str) -> list[Path]:
     """Return the installed files of a unit's guard. Performs blocking disk I/O."""
     return [*sorted(UNITS.glob(f"*.d/{_file_name(unit)}")), *NEEDRESTART.glob(_file_name(unit))]
+
+
+def list_guarded_units() -> list[str]:
+    """Return the units whose guard is installed. Performs blocking disk I/O."""
+    return sorted({path.stem.removeprefix(PREFIX) for path in UNITS.glob(f"*.d/{PREFIX}*.conf")})
+
+
+def describe_removal(unit: str) -> str:
+    """Return the shell command that removes a unit's guard, and needs no file of Kagemusha."""
+    name = shell_word(_file_name(unit))
+    return f"rm -f {UNITS}/*.d/{name} {NEEDRESTART}/{name} && systemctl daemon-reload"
 
 
 def requires_mount(point: Path) -> bool:
@@ -165,6 +193,8 @@ def _drop_in(unit: str, covered: str, mounts: Collection[Path]) -> str:
     lines = [
         f"# Written by Kagemusha, which allows {unit} to start only on the active node.",
         "# Without this file, the unit could start on stale data.",
+        "# If no cluster manages the unit and this host has its current data, remove the guard with:",
+        f"# {describe_removal(unit)}",
         "[Unit]",
         f"ConditionDirectoryNotEmpty={MARKERS / covered}",
         *map(_mount_condition, sorted(mounts)),

@@ -3,6 +3,7 @@
 Invariants:
 - The ownership marker is created only for a start, or for a running unit whose hierarchy this node owns. It
   is deleted before the unit is stopped.
+- A running unit gets its first guard together with the marker, so it can restart while it awaits adoption.
 - An interruption that systemd was asked for is not a failure, for at most `timeouts.max_restore`. It is never
   reported as healthy, and a crash never counts as one.
 - A unit that was started without its mounts is restarted instead of being adopted.
@@ -145,7 +146,7 @@ class GuardedUnit:
             elif upgrade_s is not None:
                 await self._start_if_stopped_since(upgrade_s)
                 inspect_s, upgrade_s = 0.0, None
-            if adopts or time.monotonic() >= inspect_s:
+            if adopts or (guard.may_start(self.name) and time.monotonic() >= inspect_s):
                 await guard.install_guard(self._tools.run, self.name, self._tools.mounts, owner=adopts)
                 is_due = upgrade_s is None and await self._report_restart_due()
                 inspect_s = time.monotonic() + (RESTART_DUE_INTERVAL_S if is_due else INSPECTION_INTERVAL_S)

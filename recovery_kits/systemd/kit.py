@@ -41,7 +41,13 @@ from recovery_kits.sdk.traces import LeavesTraces, Traces
 from recovery_kits.sdk.units import RunsUnit
 from recovery_kits.sdk.workload import ShowsWorkload, Workload
 from recovery_kits.systemd import timer
-from recovery_kits.systemd.guard import GUARDABLE, SHUTDOWN_UNIT, may_start, remove_guard
+from recovery_kits.systemd.guard import (
+    GUARDABLE,
+    SHUTDOWN_UNIT,
+    is_guarded_by_default,
+    may_start,
+    remove_guard,
+)
 from recovery_kits.systemd.guarded_unit import GuardedUnit
 from recovery_kits.systemd.health import (
     DAEMON_AGE_S,
@@ -67,22 +73,26 @@ class SystemdParameters:
     unit: Annotated[
         str,
         Meta(
-            description="The name of the unit, including its suffix. Without `guard`, the unit must not be "
-            "enabled, because Kagemusha decides where it starts.",
+            description="The name of the unit, including its suffix. A unit without a start guard must not "
+            "be enabled, because Kagemusha decides where it starts.",
             pattern=r"^[A-Za-z0-9:_.\\@-]+\.(service|socket|target|timer|mount|path|slice|scope|swap)$",
             examples=["postgresql@15-main.service"],
             extra={"safe": True, "suggest": "unit"},
         ),
     ]
     guard: Annotated[
-        bool,
+        bool | None,
         Meta(
             description="Install a drop-in that lets the unit start only on the active node, and tolerate "
-            "`systemctl restart` and package upgrades there. The unit may then stay enabled.",
+            "`systemctl restart` and package upgrades there. The unit may then stay enabled. Defaults to "
+            "true, except in a pool, for a unit that every host needs, such as `ssh.service`, and for a "
+            "type of unit that cannot be guarded, such as a mount.",
         ),
-    ] = False
+    ] = None
 
     def __post_init__(self) -> None:
+        if self.guard is None:  # Writing the default into the file then changes no parameter.
+            object.__setattr__(self, "guard", is_guarded_by_default(self.unit))
         if self.guard and not self.unit.endswith(GUARDABLE):
             raise BadParameter("guard", f"only {', '.join(GUARDABLE)} units can be guarded; remove the key")
 
@@ -166,7 +176,7 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload, LeavesTraces):
         return await (self._guarded.check(self._check_in_time) if self._guarded else self._check_in_time())
 
     async def attend(self) -> None:
-        """Maintain the start guard on the owner, or remove one that is no longer configured.
+        """Maintain the start guard on the owner, or remove it from an unguarded unit.
 
         Also keep the standbys informed of a timer's runs.
         """
@@ -183,7 +193,7 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload, LeavesTraces):
             sharing.cancel()
 
     async def stand_by(self) -> None:
-        """Maintain the start guard on a standby, or remove one that is no longer configured."""
+        """Maintain the start guard on a standby, or remove it from an unguarded unit."""
         await (self._guarded.stand_by() if self._guarded else self._remove_guard())
 
     async def interruption(self, since_s: float) -> str:

@@ -24,6 +24,12 @@ CHUNK_DEFAULT_CHANGE = ".bitmap_chunk_kib: 64 became None"
 # The key `defaults` is accepted and has no effect, so the model does not list the hierarchies that set it.
 DEFAULTS_KEY_CHANGE = "cluster.toml: hierarchy.* HierarchyTable: defaults: default: '0.5' became None"
 DEFAULTS_MODEL_CHANGES = (".with_new_defaults is gone", ".with_0_7_defaults is gone")
+# A unit has a start guard, and NFS clients have time to reclaim their locks, unless the file says otherwise.
+SAFE_DEFAULT_CHANGES = (".guard: False became True", ".grace_ms: 15000 became 90000")
+SAFE_DEFAULT_KEYS = (
+    "cluster.toml: hierarchy.*.resource.* NfsParameters: grace: default: 15000 became 90000",
+    "cluster.toml: hierarchy.*.resource.* SystemdParameters: guard: default: False became None",
+)
 # The manual offered this option only for a cluster with an agent before 0.4.0.
 STANDBY_OPTION_CHANGE = "kage: kage protect: --standby is gone"
 # The deleted messages. List an id here only if no release has stored it in an event.
@@ -55,7 +61,7 @@ def test_external_interface_of_release_has_no_breaking_changes(monkeypatch: pyte
     for name in ("KAGE_CONFIG", "KAGE_SOCKET", "KAGE_STATE_DIR"):
         monkeypatch.delenv(name, raising=False)
     changes = breaking_changes(offered(ROOT), recorded(PREVIOUS_RELEASE, "offered.json"))
-    assert list(changes) == [STANDBY_OPTION_CHANGE, DEFAULTS_KEY_CHANGE]
+    assert list(changes) == [STANDBY_OPTION_CHANGE, DEFAULTS_KEY_CHANGE, *SAFE_DEFAULT_KEYS]
 
 
 @pytest.mark.slow
@@ -81,7 +87,9 @@ def test_released_configuration_files_keep_meaning_and_digest(commit: str, name:
     assert [
         each
         for each in missing(without_wording(plain(config)), without_wording(then))
-        if not each.endswith((TLS_DEFAULT_CHANGE, CHUNK_DEFAULT_CHANGE, *DEFAULTS_MODEL_CHANGES))
+        if not each.endswith(
+            (TLS_DEFAULT_CHANGE, CHUNK_DEFAULT_CHANGE, *DEFAULTS_MODEL_CHANGES, *SAFE_DEFAULT_CHANGES)
+        )
     ] == []
     assert digest in {config.digest, config.text_digest}, (
         "by which its agents tell whether peers have the same"

@@ -10,7 +10,6 @@ import pytest
 
 from recovery_kits.mirror.replication.leftover_recording import Subject, read_chunks, read_subject
 from recovery_kits.systemd import guard
-from tests.kits.systemd.test_guard import guarded_units
 from tests.released.checkout import RELEASED, recorded
 from tests.released.recorders.host_files import JOB, MOUNT, UNIT, guard_directories
 
@@ -32,7 +31,7 @@ def test_block_record_names_its_leg_and_chunks(root: Path) -> None:
 
 def test_start_guard_is_found_and_still_controls_its_units(root: Path) -> None:
     with mock.patch.multiple(guard, **guard_directories(root), NEEDRESTART=root / "needrestart"):
-        assert guarded_units() == [UNIT]
+        assert guard.list_guarded_units() == [UNIT]
         assert guard.requires_mount(MOUNT)
         assert guard.is_released(UNIT)
         text = "".join(path.read_text() for path in guard.guard_files(UNIT))

@@ -33,7 +33,7 @@ async def run_action(tag, timeout_s):
     overtime = Overtime()
     overtime.after_step(SimpleNamespace(machines={"app": machine}))
     tools = Tools(tag=tag, node="a", run=Runner(Path("/run") / tag), aws=None)
-    kit = SystemdKit(SystemdParameters(unit=f"{tag}.service"), tools)
+    kit = SystemdKit(SystemdParameters(unit=f"{tag}.service", guard=False), tools)
     action = Action.REMOVE if tag.endswith("stop") else Action.RESTORE
     if action is Action.REMOVE:
         await kit.restore()

@@ -99,7 +99,7 @@ class Host:
             return await runner("nsenter", f"--target={self.box.init_pid}", "--all", "--wd=/", *argv)
 
         own = replace(tools(run), site=Site(runtime_dir=self._folder), report_forced_stop=self.forced.append)
-        return SystemdKit(SystemdParameters(unit=unit), own)
+        return SystemdKit(SystemdParameters(unit=unit, guard=False), own)
 
     def check(self, unit: str) -> Check:
         """Return the result of a quick check, which is UNKNOWN for a degraded unit."""

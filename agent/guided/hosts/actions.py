@@ -75,7 +75,7 @@ def _dispatch(request: HostRequest, state_dir: Path) -> HostReport:
 
 def _require_application_units(request: HostRequest) -> None:
     for unit in request.units:
-        if system.is_system_unit(unit):
+        if guard.is_system_unit(unit):
             raise HostError(f"{unit} is needed on every node", "name only the application's own units")
 
 

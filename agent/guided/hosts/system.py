@@ -27,10 +27,6 @@ POSTGRESQL_CONFIGS = Path("/etc/postgresql")
 _UNIT_DIRECTORIES = {"/etc/systemd/system", "/lib/systemd/system", "/usr/lib/systemd/system"}
 _DEBIAN_POSTGRESQL = re.compile(r"postgresql@([^-]+)-(.+)\.service")
 _START_MODE = re.compile(r"^[ \t]*(auto|manual)\b", re.MULTILINE)
-_SYSTEM_UNIT = re.compile(
-    r"(kagemusha(-(apps|shutdown|softdog))?|systemd-(journald|logind|networkd|resolved|udevd)|dbus|sshd?"
-    r"|networking|NetworkManager)\.(service|socket)|(basic|default|multi-user|network|sysinit)\.target"
-)
 # These services run on most hosts, and are unlikely to be the application that the operator looks for.
 _INFRASTRUCTURE = re.compile(
     r"kagemusha|systemd-|user@|(serial-|console-|container-)?getty|(snap\.)?amazon-ssm-agent"
@@ -99,7 +95,7 @@ def list_services() -> list[str]:
         for command in ("list-unit-files", "list-units"):  # Only the latter lists the instances of templates.
             output = systemctl(command, "--type=service", "--all", "--plain", "--no-legend")
             names.update(re.findall(r"(?m)^(\S*[^@\s]\.service) +(?!not-found|masked)\S", output))
-    return sorted(name for name in names if not is_system_unit(name))[:MAX_UNITS]
+    return sorted(name for name in names if not guard.is_system_unit(name))[:MAX_UNITS]
 
 
 def list_running_services() -> list[str]:
@@ -107,7 +103,9 @@ def list_running_services() -> list[str]:
     units = list[dict[str, str]]()
     with suppress(HostError):
         units += parse_units(systemctl(*show_arguments(("Id", "SubState", "FragmentPath"), "*.service")))
-    running = [unit for unit in units if unit.get("SubState") == "running" and not is_system_unit(unit["Id"])]
+    running = [
+        unit for unit in units if unit.get("SubState") == "running" and not guard.is_system_unit(unit["Id"])
+    ]
     running.sort(key=lambda unit: (not unit.get("FragmentPath", "").startswith("/etc/"), unit["Id"]))
     return [unit["Id"] for unit in running if not _INFRASTRUCTURE.match(unit["Id"])][:MAX_UNITS]
 
@@ -135,11 +133,6 @@ def disable(unit: str) -> None:
 async def run_async(*argv: str, **_: object) -> str:
     """Adapt `run` to the kits' `Run` interface, for use with `asyncio.run`."""
     return run(*argv)
-
-
-def is_system_unit(unit: str) -> bool:
-    """Return whether a node needs the unit in order to be a member of the cluster, or to be administered."""
-    return _SYSTEM_UNIT.fullmatch(unit) is not None
 
 
 def start_conf(unit: str) -> Path | None:

@@ -31,7 +31,7 @@ from recovery_kits.nfs.validation import DISABLE_COMMAND, HOST_UNITS
 
 HOST_EXPORTS, SERVER_UNIT = Path("/etc/exports"), HOST_UNITS[0]
 # After a long outage, a client may retry only once a minute. The period ends when all clients are back.
-GRACE = "90s"
+GRACE = "90s"  # This is the kit's default, but release 0.7.0 needs the key.
 _EDIT_HINT = "change the exports with `kage config edit`"
 
 

@@ -7,11 +7,11 @@ from graphlib import TopologicalSorter
 
 from agent.core.text.phrases import message
 from agent.guided import host
-from agent.guided.hosts.system import is_system_unit
 from agent.guided.steps import StepError
 from agent.protect.inspection.engines import find_engine
 from agent.system.systemd.unit_properties import parse_unit, show_arguments, split_list
 from agent.terminal.sentences import Sentence
+from recovery_kits.systemd.guard import is_system_unit
 
 _UNIT_TYPES = ("service", "socket", "target", "timer", "mount", "path")
 _REQUIREMENTS = ("Requires", "Requisite", "BindsTo")

@@ -21,6 +21,7 @@ from agent.protect.inspection import trial
 from agent.protect.inspection.application import Application
 from agent.system.manual import page
 from agent.terminal.sentences import Sentence
+from recovery_kits.systemd.guard import is_system_unit
 
 MAX_OWNED_ENTRIES = 1_000  # The readiness check compares the owners of as many entries of a directory.
 
@@ -28,7 +29,7 @@ MAX_OWNED_ENTRIES = 1_000  # The readiness check compares the owners of as many 
 def inspect_host(cluster: Cluster, application: Application, node: str) -> HostReport:
     """Return the state of a node's units. Raise StepError if the node cannot be prepared."""
     request = Inspect(hierarchy=application.name, units=application.unit_names, directories=application.paths)
-    for name in filter(system.is_system_unit, application.unit_names):
+    for name in filter(is_system_unit, application.unit_names):
         text = Sentence(
             message("mistake-system-unit", name=name), cli=f"{node}: {name} is needed on every node"
         )

@@ -94,6 +94,7 @@ class DifferenceFinder:
     ) -> list[tuple[str, Finding]]:
         """Return the findings about the items and trees in `needs`, each with its subject."""
         found, mismatches = list[tuple[str, Finding]](), list[tuple[Fingerprint, str]]()
+        self._needs.record_declared(name, needs)
         needed_files = {file.path for needed in needs.expectations.values() for file in needed.files}
         values = await self._facts.fingerprints(
             (fact.item() for fact in needs.fingerprints if fact.kind in KINDS), self._needs.scope(name)

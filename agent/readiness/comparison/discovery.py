@@ -2,7 +2,7 @@
 
 Invariants:
 - Nothing on the host is modified.
-- Discovery runs only at an operator's request, and never in a periodic check.
+- `find_declared` inspects no process, because every readiness check calls it.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from agent.system.systemd.unit_properties import (
 )
 from agent.system.text import is_nameable
 from recovery_kits.contract import Run, Same
-from recovery_kits.systemd.unit import query_properties, query_unit
+from recovery_kits.systemd.unit import UnitStatus, query_properties, query_unit
 
 ETC = Path("/etc")
 MAX_PROCESSES = 64
@@ -69,39 +69,68 @@ class Application(NamedTuple):
     commands: Collection[str] = ()  # the units' `ExecStart`
 
 
-async def discover(run: Run, packages: PackageDatabase, units: Iterable[str], scope: Scope) -> Application:
-    """Return the configuration of `units` and of the services that they trigger or group.
+class _Unit(NamedTuple):
+    status: UnitStatus
+    properties: Properties
+    packages: list[str]
+
+
+async def find_declared(
+    run: Run, packages: PackageDatabase, units: Iterable[str], scope: Scope
+) -> list[Path]:
+    """Return the configuration that `units` and their packages declare, in the syntax of `compare`.
 
     Raise one of systemd's `QUERY_ERRORS` if the host cannot be inspected.
     """
-    statuses = {unit: await query_unit(run, unit) for unit in units}
-    for unit in {name for status in statuses.values() for name in (*status.activates, *status.members)}:
-        statuses[unit] = await query_unit(run, unit)
-    entries, accounts, in_use = set[Path](), set[Same](), set[str]()
-    commands = list[str]()
-    await packages.refresh()
-    for unit, status in statuses.items():
-        properties = await read_properties(run, unit, _PROPERTIES)
-        commands.append(properties["ExecStart"])
-        related = await _related_packages(packages, properties)
-        conffiles = await packages.conffiles(related)
-        entries |= await asyncio.to_thread(_find_entries, properties, related, conffiles, scope)
+    return await _collect_entries(packages, await _inspect_units(run, packages, units), scope)
+
+
+async def discover(run: Run, packages: PackageDatabase, units: Iterable[str], scope: Scope) -> Application:
+    """Return the entries of `find_declared`, together with the accounts and the code that `units` use.
+
+    Raise one of systemd's `QUERY_ERRORS` if the host cannot be inspected.
+    """
+    inspected = await _inspect_units(run, packages, units)
+    accounts = set[Same]()
+    in_use = set[str]()
+    for status, properties, related in inspected:
         accounts |= await asyncio.to_thread(_find_accounts, properties, status.pids())
         in_use |= await asyncio.to_thread(paths_in_use, status.pids()[:MAX_PROCESSES])
         # No observation sees the code that runs only for a client's login, a reload or a stop.
         programs = (command.program for command in parse_commands(properties, *_COMMANDS))
         in_use.update(program for program in programs if program.startswith("/"))
         in_use |= await asyncio.to_thread(_select_code, await packages.files(related))
-    trees = [entry.parent for entry in entries if entry.name == TREE]
     return Application(
-        sorted(
-            entry
-            for entry in entries
-            if not any(entry != tree / TREE and entry.is_relative_to(tree) for tree in trees)
-        ),
+        await _collect_entries(packages, inspected, scope),
         sorted(accounts, key=str),
         sorted(in_use),
-        commands,
+        [unit.properties["ExecStart"] for unit in inspected],
+    )
+
+
+async def _inspect_units(run: Run, packages: PackageDatabase, units: Iterable[str]) -> list[_Unit]:
+    """Describe `units` and the services that they trigger or group."""
+    statuses = {unit: await query_unit(run, unit) for unit in units}
+    for unit in {name for status in statuses.values() for name in (*status.activates, *status.members)}:
+        statuses[unit] = await query_unit(run, unit)
+    await packages.refresh()
+    inspected = list[_Unit]()
+    for unit, status in statuses.items():
+        properties = await read_properties(run, unit, _PROPERTIES)
+        inspected.append(_Unit(status, properties, await _related_packages(packages, properties)))
+    return inspected
+
+
+async def _collect_entries(packages: PackageDatabase, units: Iterable[_Unit], scope: Scope) -> list[Path]:
+    entries = set[Path]()
+    for unit in units:
+        conffiles = await packages.conffiles(unit.packages)
+        entries |= await asyncio.to_thread(_find_entries, unit.properties, unit.packages, conffiles, scope)
+    trees = [entry.parent for entry in entries if entry.name == TREE]
+    return sorted(
+        entry
+        for entry in entries
+        if not any(entry != tree / TREE and entry.is_relative_to(tree) for tree in trees)
     )
 
 

@@ -12,10 +12,13 @@ from typing import Any
 import msgspec
 
 from agent.comm.rpc import Method, PeerRpc, json_of
+from agent.core.enums import PeerStanding
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.node import Node
+from agent.core.protocol_version import DECLARED_FILES_VERSION
 from agent.decoding import convert
 from agent.executor.starts.takeover import KIT_TIMEOUT_S, Expectations, TakeoverVerifier
+from agent.readiness.comparison.discovery import find_declared
 from agent.readiness.comparison.fingerprint import HostFacts
 from agent.readiness.comparison.hazards import Hazard, HazardSearches, find_hazards
 from agent.readiness.comparison.links import DeployedLink, Deployment, compare_links, find_deployment
@@ -24,7 +27,8 @@ from agent.readiness.comparison.selinux import SelinuxCheck
 from agent.readiness.comparison.spares import Copies, find_copies
 from agent.readiness.comparison.usage import is_required
 from agent.system.blocking import DiskRunner
-from recovery_kits.contract import Finding, Kit, ProvidesStorage, Same, VerifiesTakeover
+from recovery_kits.contract import Finding, Kit, ProvidesStorage, Run, Same, VerifiesTakeover
+from recovery_kits.systemd.unit import QUERY_ERRORS
 
 NEEDS_TIMEOUT_S = KIT_TIMEOUT_S + 10.0  # the time for the owner to return all that a standby needs
 COMPARE = "compare"  # the configuration key that lists additional files to compare
@@ -66,6 +70,8 @@ class OwnerNeeds(msgspec.Struct, frozen=True, omit_defaults=True):
     copies: Copies | None = None  # None if no directory was listed
     # These are not among the `expectations`, for which a standby of 0.7.0 would prevent a return.
     hazards: list[Hazard] = msgspec.field(default_factory=list)
+    # The entries that the owner's units and packages declare. They count like those of `compare`.
+    declared: list[str] = msgspec.field(default_factory=list)
 
     def current_fingerprints(self) -> list[Fingerprint]:
         """Return `fingerprints` with the corrections applied."""
@@ -86,6 +92,7 @@ class NeedsCollector:
         kits: Kits,
         files: Callable[[HierarchyId], Sequence[Path]],
         *,
+        run: Run,
         facts: HostFacts,
         verifier: TakeoverVerifier,
         rpc: PeerRpc,
@@ -96,6 +103,8 @@ class NeedsCollector:
         self._node = node
         self._kits = kits
         self._files = files
+        self._run = run
+        self._declared = dict[HierarchyId, list[Path]]()
         self._facts = facts
         self._verifier = verifier
         self._unverified_paths = unverified_paths
@@ -117,14 +126,33 @@ class NeedsCollector:
         hierarchies = self._node.state.cluster.hierarchies
         return [resource.tag for spec in hierarchies if spec.name == name for resource in spec.resources]
 
+    def units(self, name: str) -> list[str]:
+        """Return the systemd units that a hierarchy's resources manage on this node."""
+        kits = self._kits()
+        things = (
+            thing
+            for tag in self.tags(name)
+            if (kit := kits.get(tag))
+            for thing in kit.touches(kit.parameters)
+        )
+        return [thing.name.removeprefix("unit ") for thing in things if thing.name.startswith("unit ")]
+
     def scope(self, name: str) -> Scope:
         """Return what the comparison of a hierarchy's files excludes."""
         moving = [kit.storage().root for kit in self._kits().values() if isinstance(kit, ProvidesStorage)]
         return Scope(self._may_differ(HierarchyId(name)), moving)
 
+    def entries(self, name: HierarchyId) -> list[Path]:
+        """Return the entries of `compare`, and those that the owner's units declared at the last check."""
+        return list(dict.fromkeys([*self._files(name), *self._declared.get(name, ())]))
+
+    def record_declared(self, name: HierarchyId, needs: OwnerNeeds) -> None:
+        """Record the owner's declared entries on a standby, whose own units may declare others."""
+        self._declared[name] = list(map(Path, needs.declared))
+
     def trees(self, name: HierarchyId) -> list[Path]:
         """Return the entries whose files are compared by their contents, and their links by their targets."""
-        trees = [entry for entry in self._files(name) if entry.name == TREE]
+        trees = [entry for entry in self.entries(name) if entry.name == TREE]
         return [*trees, *filter(is_required, self._uses(name))]
 
     async def find_copies(
@@ -192,12 +220,13 @@ class NeedsCollector:
             [tag for tag in self.tags(name) if tag in kits],
             self._unverified_paths(hierarchy),
         )
-        results = await asyncio.gather(
-            *(self._verifier.collect(cluster, kits, tag, unverified) for tag in tags)
+        doubts, results = await asyncio.gather(
+            self._renew_declared(hierarchy),
+            asyncio.gather(*(self._verifier.collect(cluster, kits, tag, unverified) for tag in tags)),
         )
         collected: dict[str, tuple[Expectations, list[Same]]] = dict(zip(tags, results, strict=True))
         expectations = {about: expected for about, (expected, _) in collected.items()}
-        items = [(COMPARE, Same("file", str(path))) for path in self._files(hierarchy) if path.name != TREE]
+        items = [(COMPARE, Same("file", str(path))) for path in self.entries(hierarchy) if path.name != TREE]
         items += [(about, item) for about, (_, kit_items) in collected.items() for item in kit_items]
         scope, fingerprints, tree_files = self.scope(name), list[Fingerprint](), None
         items = [(about, item) for about, item in items if not scope.accepts(item.name)]
@@ -228,8 +257,8 @@ class NeedsCollector:
             else:
                 finding = doubt(f"cannot read the {item.kind} {item.name} on {self._node.state.me}")
                 expectations.setdefault(about, Expectations()).findings.append(finding)
-        if notes := self._notes.get(hierarchy):
-            expectations.setdefault(COMPARE, Expectations()).findings.extend(notes)
+        if findings := [*doubts, *self._notes.get(hierarchy, ())]:
+            expectations.setdefault(COMPARE, Expectations()).findings.extend(findings)
         lease_ms = _extended_lease_ms(self._node, hierarchy)
         superseded = list(map(str, deployment.successors))
         selinux = await self.selinux.compute_digest()
@@ -243,6 +272,32 @@ class NeedsCollector:
             selinux,
             corrections=[],
             copies=copies,
+            declared=list(map(str, self._declared.get(hierarchy, ()))),
+        )
+
+    async def _renew_declared(self, name: HierarchyId) -> list[Finding]:
+        """Find the entries that a hierarchy's units declare. Keep the previous ones if that fails."""
+        units = self.units(name)
+        if not units or self._has_older_standby(name):
+            self._declared.pop(name, None)
+            return []
+        try:
+            async with asyncio.timeout(KIT_TIMEOUT_S):
+                packages = self._facts.packages
+                self._declared[name] = await find_declared(self._run, packages, units, self.scope(name))
+        except QUERY_ERRORS as error:
+            cause = str(error) or "the search timed out"
+            return [doubt(f"cannot find the units' configuration files on {self._node.state.me}: {cause}")]
+        return []
+
+    def _has_older_standby(self, name: HierarchyId) -> bool:
+        """Return whether a live standby would list only the directories in `compare`, as in 0.7.0."""
+        state = self._node.state
+        nodes = [node for spec in state.cluster.hierarchies if spec.name == name for node in spec.nodes]
+        return any(
+            peer.standing is PeerStanding.ALIVE and peer.vocabulary < DECLARED_FILES_VERSION
+            for node, peer in state.peers.items()
+            if node in nodes
         )
 
     async def _find_deployment(self, name: HierarchyId, settings: Sequence[str], scope: Scope) -> Deployment:

@@ -303,17 +303,12 @@ class ConfigFiles:
 
     async def _build_manifest(self, name: HierarchyId) -> Manifest:
         self._require_ownership(name)
-        config = self._context.config
         scope = self._files.scope(name)
-        resources = [
-            item for spec in config.cluster.hierarchies if spec.name == name for item in spec.resources
-        ]
-        managed = [thing.name.partition(" ") for resource in resources for thing in resource.touches]
-        units = [unit for kind, _, unit in managed if kind == "unit"]
+        units = self._files.needs.units(name)
         application = await discover(self._files.run_command, self._files.packages, units, scope)
         items = await self._files.compared_items(name)
         accounts = await self._facts.fingerprints(item for item in application.accounts if item not in items)
-        listed = config.compare.get(name, ())
+        listed = self._files.needs.entries(name)
         # The readiness check ignores a directory without the wildcard, and a drop-in that the owner lacks.
         directories = [*listed, *(Path(f"/etc/systemd/system/{unit}.d") for unit in units)]
         manifest = Manifest(

@@ -59,7 +59,7 @@ def test_invalid_export_is_rejected_with_reason(exports: tuple[str, ...], messag
     [
         ("lease", {"lease_ms": 15_500}),
         ("grace", {"grace_ms": 20_500}),
-        ("grace", {"lease_ms": 30_000}),
+        ("grace", {"lease_ms": 91_000}),
         ("state", {"state": Path("/mnt/../state")}),
         ("state", {"state": Path("/")}),
     ],

@@ -24,12 +24,6 @@ from recovery_kits.testing import tools
 UNIT = "web.service"
 
 
-def guarded_units() -> list[str]:
-    """Return the units whose guard is installed."""
-    files = guard.UNITS.glob(f"*.d/{guard.PREFIX}*.conf")
-    return sorted({path.stem.removeprefix(guard.PREFIX) for path in files})
-
-
 class Host:
     """A fake systemctl for one unit, which records each change and whether the marker existed then."""
 
@@ -49,7 +43,7 @@ class Host:
         self.calls.append((verb, guard.may_start(UNIT)))
         return ""
 
-    def kit(self, *, nodes: int = 2, guarded: bool = True, **members: Any) -> SystemdKit:
+    def kit(self, *, nodes: int = 2, guarded: bool | None = None, **members: Any) -> SystemdKit:
         site = Site(nodes=dict.fromkeys(["db-01", "db-02"][:nodes], ()), runtime_dir=self.folder)
         own = replace(tools(self), site=site, **members)
         return SystemdKit(SystemdParameters(unit=UNIT, guard=guarded), own)
@@ -75,7 +69,7 @@ def test_install_and_removal_are_idempotent_and_leave_no_file(host: Host) -> Non
     host.state["Triggers"] = UNIT
     for _ in range(2):
         asyncio.run(guard.install_guard(host, "web.timer", [Path("/srv/100%")], owner=True))
-    assert (guarded_units(), len(guard.guard_files("web.timer"))) == (["web.timer"], 3)
+    assert (guard.list_guarded_units(), len(guard.guard_files("web.timer"))) == (["web.timer"], 3)
     assert (guard.requires_mount(Path("/srv/100%")), guard.requires_mount(Path("/srv"))) == (True, False)
     for _ in range(2):
         asyncio.run(guard.remove_guard(host, "web.timer"))
@@ -88,7 +82,7 @@ def test_removal_of_several_guards_reloads_once_while_they_are_open(host: Host) 
         asyncio.run(guard.install_guard(host, unit, owner=True))
     host.calls.clear()
     asyncio.run(guard.remove_guard(host, UNIT, "db.service"))
-    assert (host.calls, guarded_units()) == ([("daemon-reload", True)], [])
+    assert (host.calls, guard.list_guarded_units()) == ([("daemon-reload", True)], [])
 
 
 def test_failed_install_does_not_prevent_start_and_is_finished_later(host: Host) -> None:
@@ -101,18 +95,54 @@ def test_failed_install_does_not_prevent_start_and_is_finished_later(host: Host)
 
 
 @pytest.mark.parametrize("lease_ms", [0, 1_000])
-def test_running_unit_gets_marker_only_on_owner(host: Host, lease_ms: int) -> None:
-    run_once(host.kit(authority=Mock(ms_left=lambda: lease_ms)).attend)
-    assert host.calls == [("daemon-reload", lease_ms > 0)]
+def test_running_unit_gets_first_guard_only_with_marker_and_keeps_running(host: Host, lease_ms: int) -> None:
+    kit = host.kit(authority=Mock(ms_left=lambda: lease_ms), mounts=(Path("/"),))
+    assert asyncio.run(kit.quick_check()).health is Health.OK
+    run_once(kit.attend)
+    assert host.calls == ([("daemon-reload", True)] if lease_ms else [])
+    assert (bool(guard.list_guarded_units()), guard.may_start(UNIT)) == (bool(lease_ms), bool(lease_ms))
 
 
-def test_guard_outlives_its_resource_but_not_its_key(host: Host) -> None:
+def test_running_unit_is_adopted_behind_closed_guard_of_deleted_resource(host: Host) -> None:
+    run_once(host.kit().stand_by)
+    host.calls.clear()
+    kit = host.kit()
+    assert asyncio.run(kit.quick_check()).health is Health.OK
+    asyncio.run(kit.restore())
+    assert (host.calls, guard.may_start(UNIT)) == ([], True)
+
+
+@pytest.mark.parametrize(
+    ("unit", "is_guarded"),
+    [
+        ("web.service", True),
+        ("report.timer", True),
+        ("kagemusha-active@shop.target", True),
+        ("srv.mount", False),
+        ("ssh.service", False),
+        pytest.param(f"{'a' * guard.MAX_UNIT_LENGTH}.service", False, id="long name"),
+    ],
+)
+def test_unit_is_guarded_by_default_if_that_is_possible(unit: str, *, is_guarded: bool) -> None:
+    assert SystemdParameters(unit=unit) == SystemdParameters(unit=unit, guard=is_guarded)
+
+
+def test_described_command_removes_only_that_guard(host: Host) -> None:
+    unit = r"my\x2djob.timer"
+    host.state["Triggers"] = "job.service"
+    for name in (unit, UNIT):
+        asyncio.run(guard.install_guard(host, name))
+    subprocess.run(["sh", "-c", f"systemctl() {{ :; }}; {guard.describe_removal(unit)}"], check=True)
+    assert (guard.guard_files(unit), guard.list_guarded_units()) == ([], [UNIT])
+
+
+def test_guard_outlives_its_resource_but_not_guard_false(host: Host) -> None:
     guard.allow_start(UNIT)
     run_once(host.kit().stand_by)
     asyncio.run(host.kit().withdraw())
-    assert (guarded_units(), guard.may_start(UNIT)) == ([UNIT], False)
+    assert (guard.list_guarded_units(), guard.may_start(UNIT)) == ([UNIT], False)
     run_once(host.kit(guarded=False).stand_by)
-    assert guarded_units() == []
+    assert guard.list_guarded_units() == []
 
 
 @pytest.mark.parametrize(

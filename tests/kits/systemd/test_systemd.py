@@ -81,7 +81,7 @@ class FakeSystemctl:
 
 def kit(run: FakeSystemctl | ScriptedRunner) -> SystemdKit:
     """Create a kit for `UNIT`."""
-    return SystemdKit(SystemdParameters(unit=UNIT), tools(run))
+    return SystemdKit(SystemdParameters(unit=UNIT, guard=False), tools(run))
 
 
 class TestSystemd(KitContract):
@@ -89,7 +89,7 @@ class TestSystemd(KitContract):
 
     @pytest.fixture
     def parameters(self) -> SystemdParameters:
-        return SystemdParameters(unit=UNIT)
+        return SystemdParameters(unit=UNIT, guard=False)
 
     @pytest.fixture
     def run(self) -> FakeSystemctl:
@@ -230,7 +230,7 @@ def test_validate_reports_enabled_socket_that_triggers_unit() -> None:
     async def show(*argv: str, **_: object) -> str:
         return f"LoadState=loaded\nActiveState=inactive\nUnitFileState={files[argv[-1]]}\n"
 
-    (finding,) = asyncio.run(SystemdKit(SystemdParameters(unit=UNIT), tools(show)).validate())
+    (finding,) = asyncio.run(SystemdKit(SystemdParameters(unit=UNIT, guard=False), tools(show)).validate())
     assert finding.remedy == "systemctl disable --now web.socket"
 
 
@@ -247,7 +247,7 @@ def test_relies_on_lists_unit_files_program_and_user() -> None:
         "ExecStart={ path=/usr/sbin/nginx ; argv[]=/usr/sbin/nginx -g daemon off; ; ignore_errors=no }\n"
         "User=www-data\nGroup=33\n",
     )
-    relied_on = asyncio.run(SystemdKit(SystemdParameters(unit=UNIT), tools(run)).relies_on())
+    relied_on = asyncio.run(SystemdKit(SystemdParameters(unit=UNIT, guard=False), tools(run)).relies_on())
     assert [(each.kind, each.name) for each in relied_on] == [
         ("file", "/etc/systemd/system/web.service"),
         ("file", "/etc/systemd/system/web.service.d/a.conf"),
@@ -271,7 +271,9 @@ def test_hung_systemd_fails_the_check_only_after_the_application_has_exited() ->
     def check() -> Health:
         return asyncio.run(asyncio.wait_for(web.quick_check(), 10)).health
 
-    web = SystemdKit(SystemdParameters(unit=UNIT), replace(tools(systemctl), limits=Limits(check_ms=20)))
+    web = SystemdKit(
+        SystemdParameters(unit=UNIT, guard=False), replace(tools(systemctl), limits=Limits(check_ms=20))
+    )
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as application:
         responses = [f"LoadState=loaded\nActiveState=active\nMainPID={application.pid}\n"]
         assert (check(), check()) == (Health.OK, Health.UNKNOWN)

@@ -145,6 +145,7 @@ async def test_included_backup_is_listed_for_a_copy_unless_the_owner_has_it(tmp_
         Mock(),
         dict,
         lambda _: [tmp_path / "**"],
+        run=Mock(),
         facts=Mock(),
         verifier=Mock(),
         rpc=Mock(),
