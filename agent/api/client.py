@@ -176,7 +176,7 @@ class AgentClient:
         permits a change that costs quorum. The request can take up to `APPLIED_WITHIN_S` seconds.
         With `timeout_ms`, a slow commit is reported as pending after that time. Follow a pending change with
         `config_change`. `allow` may contain "detach-data" and "use-outdated-mirror", which permit a change
-        that separates a service from its data.
+        that separates a service from its data, and "take-address", which permits an address that is in use.
         """
         body: dict[str, object] = {"text": text, "dry_run": dry_run, "instead_of": instead_of, "name": name}
         body |= {"overwrite": overwrite, "lose_quorum": lose_quorum}

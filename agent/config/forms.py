@@ -14,6 +14,8 @@ import itertools
 import tomllib
 from collections import Counter
 from collections.abc import Collection, Container, Iterator, Mapping, Sequence
+from contextlib import suppress
+from ipaddress import ip_interface
 from pathlib import Path
 from typing import Any, NamedTuple, get_origin
 
@@ -42,6 +44,7 @@ from agent.config.toml.reader import Parameter, inner_table, parameters_of
 from agent.config.toml.spelling import fold
 from agent.config.toml.values import Problems, convert, show, unwrap
 from agent.config.unusable import find_unusable
+from agent.core.text.phrases import Phrase
 from agent.decoding import convert as convert_document
 from agent.i18n import in_english
 from agent.i18n.field_help import translate_help
@@ -132,6 +135,7 @@ class Draft(msgspec.Struct, frozen=True, kw_only=True):
     joined: str = ""
     join_refusal: dict[str, Any] | None = None  # The error of `depends_on` as a phrase, if a join is unsafe.
     wait_for: list[str] = []  # The request's `wait_for` that avoids that join.
+    taken_addresses: dict[str, dict[str, Any]] = {}  # By key, the errors about addresses in use, as phrases.
 
 
 class _Slot(NamedTuple):
@@ -169,6 +173,22 @@ class Form:
     def fields(self) -> list[FormField]:
         """Return the fields, with the main ones first."""
         return sorted((slot.field for slot in self._slots), key=lambda field: bool(field.section))
+
+    def find_entered_addresses(self) -> dict[str, str]:
+        """Return each IP address that the request enters, with the key of the first field that has it."""
+        keys = dict[str, str]()
+        for field in self.fields():
+            entry = self._request.values.get(field.key, field.value)
+            if entry != field.value and isinstance(entry, str):
+                with suppress(ValueError):
+                    keys.setdefault(str(ip_interface(fold(entry)).ip), field.key)
+        return keys
+
+    def reject_taken(self, taken: Mapping[str, Phrase]) -> Draft:
+        """Return the unchanged draft with an error for each key whose field has an address that is in use."""
+        errors = {key: in_english(phrase) for key, phrase in taken.items()}
+        draft = Draft(text=self._request.text, outline=self._outline, runners=self._runners)
+        return replace(draft, errors=errors, taken_addresses=dict(taken))
 
     def submit(
         self, active: Config, running: Collection[str] | None = None, region: str | None = None

@@ -20,8 +20,8 @@ from agent.api.lookup import find_hierarchy
 from agent.api.reports import HierarchyView, ShortfallView, StatusReport
 from agent.api.reports.configuration import APPLIED_WITHIN_S, ChangeReport
 from agent.api.reports.operation_record import PROTECT
-from agent.api.requests.data_overrides import DATA_OVERRIDES
 from agent.api.requests.hosts import HostReport, HostRequest
+from agent.api.requests.overrides import DATA_OVERRIDES, OVERRIDES
 from agent.config.definition import read_definition
 from agent.config.errors import ConfigError
 from agent.config.load import digest_of, parse
@@ -66,8 +66,6 @@ _FIELDS_BY_SUFFIX = {
     "nfs": "export",
 }
 _TRIAL = "protect-trial"
-# A guided command moves the current data itself, even to the disks or the directory of an outdated copy.
-_ALLOW = DATA_OVERRIDES
 
 
 class RejectedError(StepError):
@@ -92,10 +90,20 @@ class Plan:
     held: Mapping[str, Sequence[ShortfallView]] = field(default_factory=dict)
 
 
+def _require_unused_addresses(report: ChangeReport) -> None:
+    """Raise RejectedError if the agent has found that a change adds an address which is in use."""
+    if report.taken_addresses:
+        cli = "choose an unused address with --vip, or free this one. To take it over, add --force"
+        hint = Sentence(message("hint-other-vip"), cli=cli)
+        raise RejectedError(Sentence(report.taken_addresses[0].phrase), hint, field="vip")
+
+
 class BaseCluster:
     """The cluster's nodes and active configuration. `nodes` are those that can run services, `me` first."""
 
     claim: Claim | None = None  # The claim on the hierarchy that this run changes.
+    # A guided command moves the current data itself, even to the disks or the directory of an outdated copy.
+    _allow: Sequence[str] = DATA_OVERRIDES
 
     def __init__(self, options: NodeOptions) -> None:
         self.options, self.client = options, AgentClient(options.socket, APPLIED_WITHIN_S + 5)
@@ -200,7 +208,7 @@ class BaseCluster:
 
     def preview(self, text: str) -> ChangeReport:
         """Have every node validate a configuration, and return the result."""
-        return self.client.apply_config(text, dry_run=True, name=_SOURCE, allow=_ALLOW)
+        return self.client.apply_config(text, dry_run=True, name=_SOURCE, allow=self._allow)
 
     def validate(self, text: str, *, fixable: Collection[tuple[str, str]]) -> None:
         """Have every node validate a configuration, and raise StepError if one would reject it.
@@ -208,6 +216,7 @@ class BaseCluster:
         A finding whose tag and code are in `fixable` is ignored, because the plan fixes it.
         """
         report = self.preview(text)
+        _require_unused_addresses(report)
         if report.accepted:
             return
         refusals = report.refusals or []  # There are none if the rejection preceded the nodes' validation.
@@ -242,7 +251,7 @@ class BaseCluster:
                 self.text = text
                 return
             report = self.client.apply_config(
-                text, dry_run=False, instead_of=digest_of(before), name=_SOURCE, allow=_ALLOW
+                text, dry_run=False, instead_of=digest_of(before), name=_SOURCE, allow=self._allow
             )
             attempts_left -= 1
             is_final = report.accepted or report.outcome == "pending" or not attempts_left
@@ -252,6 +261,7 @@ class BaseCluster:
             socket, json = self.options.socket, self.options.json
             report = follow_change(socket, report, time.monotonic(), timeout_ms=None, json=json)
         if not report.accepted:
+            _require_unused_addresses(report)
             raise RejectedError(report.text)
         if report.outcome == "pending":
             hint = "run `kage config wait`, and then the same command again"
@@ -344,6 +354,8 @@ class Cluster(BaseCluster):
 
     def __init__(self, options: ProtectOptions) -> None:
         super().__init__(options)
+        if options.force:
+            self._allow = OVERRIDES
 
     @cached_property
     def outage(self) -> Outage:

@@ -22,6 +22,7 @@ class ProtectOptions(NodeOptions, EntryPointOptions):
 
     vip: IPv4Address | IPv6Address | None = None  # The default is the address given to `kage init`.
     no_vip: bool = False
+    force: bool = False  # Add the address even if it is in use.
     route: bool | None = None  # Whether to add a VPC route. With None, a cluster on AWS gets one.
 
     data: Sequence[Path] = ()  # Further directories to move to the mirror.

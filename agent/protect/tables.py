@@ -104,6 +104,7 @@ def command_line(options: ProtectOptions) -> str:
     words += ["--no-vip"] * options.no_vip + {None: [], True: ["--route"], False: ["--no-route"]}[
         options.route
     ]
+    words += ["--force"] * options.force
     words += ["--use-instance-store"] * options.use_instance_store
     words += ["--use-local-data"] * options.use_local_data
     words += {None: [], True: ["--follow"], False: ["--no-follow"]}[options.follow]

@@ -167,7 +167,7 @@ class ConfigCoordinator:
             user: The user who requested the change.
             overwrite: Discard versions that other nodes have and this node lacks, including their file edits.
             timeout_s: The time after which to return a pending result. The first phase is always completed.
-            allow: The overrides that let the change separate a service from its data.
+            allow: The operator's `OVERRIDES`.
         """
         started_s = self._context.clock.monotonic()
         rejection = check_size(text) or await self._history.check_loaded()
@@ -279,18 +279,23 @@ class ConfigCoordinator:
             config = context.config
         if not dry_run and (reason := await self._reloader.check_operations(config)):
             return ChangeResult(Status.REJECTED, reason)
-        checks = await self._send(nodes, request, VALIDATE_TIMEOUT_S)
-        if refusals := {node: check for node, check in checks.items() if not check.accepted}:
+        checks, addresses = await asyncio.gather(
+            self._send(nodes, request, VALIDATE_TIMEOUT_S),
+            self._reloader.validator.addresses.check(config, request.allow),
+        )
+        refusals = {node: check for node, check in checks.items() if not check.accepted}
+        if refusals or (addresses.taken and not dry_run):
             await self._release(nodes, request)
             unchanged = "" if dry_run else message("apply-unchanged")
-            text = join_lines(format_responses(refusals), unchanged)
-            return ChangeResult(Status.REJECTED, text, refusals=refusals)
+            text = join_lines(format_responses(refusals), addresses.refusal, unchanged)
+            return ChangeResult(Status.REJECTED, text, refusals=refusals, taken_addresses=addresses.taken)
         notes, warnings = (
             join_lines(arbiter_note, *_overwritten_edits(base, checks), self._cancellation_note(base)),
-            checks[context.me].warnings,
+            (*checks[context.me].warnings, *addresses.warnings),
         )
         if dry_run:
-            return ChangeResult(Status.DONE, join_lines(format_responses(checks), notes), warnings)
+            text = join_lines(format_responses(checks), notes)
+            return ChangeResult(Status.DONE, text, warnings, taken_addresses=addresses.taken)
         request = self._commit_request(request, checks)
         notes = join_lines(
             notes,

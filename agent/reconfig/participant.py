@@ -10,7 +10,7 @@ from typing import Literal
 
 import msgspec
 
-from agent.api.requests.data_overrides import DATA_OVERRIDES
+from agent.api.requests.overrides import DATA_OVERRIDES
 from agent.comm.rpc import Method, json_of
 from agent.core.text.phrases import Phrase, message
 from agent.executor.starts.preflight import ResourceProblem

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import astuple
 
+from agent.api.reports.plans import TakenAddressView
 from agent.config.model import Config
 from agent.core.ids import NodeId
 from agent.core.text.phrases import Text, message
@@ -40,6 +41,7 @@ class ChangeResult(Result):
     timeout_s: float = 0.0  # the longest time that the change can take without an operator's action
     notes: Text = ""  # the part of the message that still applies when the change has ended
     refusals: Mapping[NodeId, ConfigResponse] = field(default_factory=dict)  # those of the first phase
+    taken_addresses: tuple[TakenAddressView, ...] = ()
 
 
 def reasons_in(response: ConfigResponse) -> list[tuple[str, str, str]]:

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from agent.api.reports.condition_view import CONFIG_FILE
-from agent.api.requests.data_overrides import DATA_OVERRIDES
+from agent.api.requests.overrides import OVERRIDES, TAKE_ADDRESS
 from agent.comm import keys
 from agent.comm.keys import Keyring
 from agent.config.diff import Plan
@@ -47,6 +47,7 @@ from agent.reconfig.active import (
     replace_config_file,
     save_config,
 )
+from agent.reconfig.addresses.taken import AddressVerdict
 from agent.reconfig.consequences.impact import (
     altered_resources,
     describe_moves,
@@ -168,7 +169,7 @@ class Reloader:
         await self._wait_until_settled(
             self._context.config.cluster.startup_grace_ms / 1_000 + SETTLE_TIMEOUT_S
         )
-        await self.handle_file_change()
+        await self.handle_file_change(allow=(TAKE_ADDRESS,))  # A starting agent tests no address.
 
     async def _report_exposed_secrets(self) -> None:
         """Raise an alarm while other users can read a fencing secret file.
@@ -211,7 +212,7 @@ class Reloader:
         """Reload the configuration file and the key file at an operator's request.
 
         Return a PENDING result if the reload takes longer than `RESPONSE_TIMEOUT_S`. The reload then
-        continues in the background. `allow` contains the operator's `DATA_OVERRIDES`.
+        continues in the background. `allow` contains the operator's `OVERRIDES`.
         """
         task = self._latest_reload = self._create_task(self._reload_all(allow))
         await asyncio.wait({task}, timeout=RESPONSE_TIMEOUT_S)
@@ -295,6 +296,8 @@ class Reloader:
             except ConfigRejectedError as error:
                 return Result(Status.REJECTED, error.message, problems=error.problems)
         warnings = _new_warnings(self._context.config, config)
+        if text is None:  # Otherwise, the coordinator tests the addresses.
+            warnings += (await self.validator.addresses.check(config, allow)).warnings
         effects = join_lines(self.validator.describe_effects(plan, config), address_warnings)
         return Result.done(effects, warnings=warnings)
 
@@ -317,7 +320,7 @@ class Reloader:
         except (ConfigError, OSError):
             return True
 
-    async def handle_file_change(self) -> None:
+    async def handle_file_change(self, *, allow: Collection[str] = ()) -> None:
         """Reload the configuration file and the key file after one of them was written, if they have changed.
 
         No operator requested this reload, so a change that would stop or move a resource is rejected.
@@ -343,7 +346,7 @@ class Reloader:
             elif interrupted is not None:
                 await self._resume_commit(interrupted)
             else:
-                await self._reload(explicit=False)
+                await self._reload(explicit=False, allow=allow)
             await self.key_file.reload(explicit=False)
 
     async def has_interrupted_commit(self, change: str) -> bool:
@@ -367,7 +370,7 @@ class Reloader:
         """
         superseded, previous_text = self.history.pending, self.latest_config.text
         self.history.pending = pending
-        if (await self._reload(explicit=False, may_restart=lambda _: True, allow=DATA_OVERRIDES)).accepted:
+        if (await self._reload(explicit=False, may_restart=lambda _: True, allow=OVERRIDES)).accepted:
             return
         self.history.pending = superseded
         await self._undo_write(lambda: replace_config_file(self._source, previous_text, pending.version.text))
@@ -463,12 +466,16 @@ class Reloader:
         accepted it, so that the other nodes can read it. See `commit` for `await_owners`.
         """
         digest, before = "", self._context.config
+        addresses = AddressVerdict()
         try:
             config = await self.validator.read(committed)
             digest = config.digest
             if committed is None:
                 await self.validator.check_readable_everywhere(config)
                 await self._check_file_keeps_data(config, allow)
+                addresses = await self.validator.addresses.check(config, allow)
+                if addresses.taken:
+                    raise ConfigRejectedError(addresses.refusal)
             try:
                 summary = await self._activate(config, explicit=explicit, await_owners=await_owners)
                 status = Status.DONE
@@ -489,7 +496,7 @@ class Reloader:
         for loss in () if explicit else describe_lost(before, config):  # No operator reads the result.
             notice = message("about", what=str(self._source), why=loss)
             self._context.emit(Kind.CONFIG_LOADED, Severity.INFO, notice)
-        return Result(status, summary, _new_warnings(before, config))
+        return Result(status, summary, (*_new_warnings(before, config), *addresses.warnings))
 
     async def _settle_pending_version(self) -> None:
         """Record the pending version if it is active. Otherwise, drop it and its restart as superseded."""

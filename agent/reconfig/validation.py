@@ -31,6 +31,7 @@ from agent.executor.starts.preflight import ResourceProblem, preflight_problems,
 from agent.fencing.secretfiles import newly_exposed_secrets
 from agent.i18n import in_english
 from agent.plan.incidents import ConfigReplaced
+from agent.reconfig.addresses.taken import AddressChecker
 from agent.reconfig.arbiter_admission import check_change
 from agent.reconfig.consequences.host_addresses import (
     find_missing_path_addresses,
@@ -118,6 +119,7 @@ class ChangeValidator:
     ) -> None:
         self._context, self._node, self._disk, self._startup = context, node, disk, startup
         self._build_kits, self._notices, self._arbiter = build_kits, notices, arbiter
+        self.addresses = AddressChecker(context)
         context.rpc.register(PROTOCOL_VERSION, _report_protocol_version)
 
     async def read(self, text: str | None = None, name: str = "") -> Config:

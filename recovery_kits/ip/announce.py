@@ -15,7 +15,7 @@ from ipaddress import IPv4Address, IPv6Address
 from agent.system.threads import start_thread
 from recovery_kits.linux.checksum import internet_checksum
 
-_ETHERTYPE_ARP, _ETHERTYPE_IPV6 = 0x0806, 0x86DD
+ETHERTYPE_ARP, ETHERTYPE_IPV6 = 0x0806, 0x86DD
 _ALL_NODES = IPv6Address("ff02::1")
 _REPEATS = 3  # Each frame is sent several times, because frames can be lost and are not acknowledged.
 
@@ -48,18 +48,28 @@ def _close_in_thread(link: socket.socket) -> None:
 
 def arp_announcement(mac: bytes, address: IPv4Address) -> bytes:
     """Build a gratuitous ARP frame: a broadcast request whose sender and target are both `address`."""
-    header = struct.pack("!6s6sH", b"\xff" * 6, mac, _ETHERTYPE_ARP)
+    return arp_request(mac, sender=address, target=address)
+
+
+def arp_request(mac: bytes, *, sender: IPv4Address, target: IPv4Address) -> bytes:
+    """Build the frame of a broadcast ARP request."""
+    header = struct.pack("!6s6sH", b"\xff" * 6, mac, ETHERTYPE_ARP)
     request = struct.pack("!HHBBH", 1, 0x0800, 6, 4, 1)
-    return header + request + mac + address.packed + bytes(6) + address.packed
+    return header + request + mac + sender.packed + bytes(6) + target.packed
 
 
 def neighbour_advertisement(mac: bytes, address: IPv6Address) -> bytes:
     """Build an unsolicited IPv6 neighbor advertisement to all nodes, with the Override flag set."""
     override = 0x20000000
     body = struct.pack("!I16sBB6s", override, address.packed, 2, 1, mac)
-    pseudo = address.packed + _ALL_NODES.packed + struct.pack("!II", len(body) + 4, socket.IPPROTO_ICMPV6)
-    checksum = internet_checksum(pseudo + struct.pack("!BBH", 136, 0, 0) + body)
-    icmp = struct.pack("!BBH", 136, 0, checksum) + body
+    return icmpv6_frame(mac, 136, body, source=address, group=_ALL_NODES)
+
+
+def icmpv6_frame(mac: bytes, kind: int, body: bytes, *, source: IPv6Address, group: IPv6Address) -> bytes:
+    """Build the frame of a neighbor discovery message of the ICMPv6 type `kind` to a multicast group."""
+    pseudo = source.packed + group.packed + struct.pack("!II", len(body) + 4, socket.IPPROTO_ICMPV6)
+    checksum = internet_checksum(pseudo + struct.pack("!BBH", kind, 0, 0) + body)
+    icmp = struct.pack("!BBH", kind, 0, checksum) + body
     fixed = struct.pack("!IHBB", 6 << 28, len(icmp), socket.IPPROTO_ICMPV6, 255)
-    header = struct.pack("!6s6sH", b"\x33\x33" + _ALL_NODES.packed[-4:], mac, _ETHERTYPE_IPV6)
-    return header + fixed + address.packed + _ALL_NODES.packed + icmp
+    header = struct.pack("!6s6sH", b"\x33\x33" + group.packed[-4:], mac, ETHERTYPE_IPV6)
+    return header + fixed + source.packed + group.packed + icmp

@@ -5,18 +5,24 @@ from __future__ import annotations
 from argparse import Namespace
 from ipaddress import ip_address
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
+from agent.api.reports import ChangeReport, RefusalView, TakenAddressView
+from agent.api.requests.overrides import TAKE_ADDRESS
+from agent.core.text.phrases import message
 from agent.guided.steps import StepError
+from agent.i18n import in_english
 from agent.protect.clients import address
 from agent.protect.cluster import Cluster
-from tests.kits.ip.conftest import in_namespace, network_namespace
 from tests.protect.test_protect_procedure import STATELESS, site
 
 __all__ = ["site"]
 
 VIP = "192.0.2.10"
+_IN_USE = message("mistake-vip-in-use", mac="02:00:00:00:00:21", address=VIP, device="eth0")
+TAKEN = TakenAddressView(tag="app-ip", address=VIP, text=in_english(_IN_USE), phrase=_IN_USE)
 
 
 def plan(vip: str) -> address.VirtualAddress:
@@ -28,20 +34,6 @@ def plan(vip: str) -> address.VirtualAddress:
         me="db-01",
     )
     return address.plan_address(cluster, "app", "unit", may_join=False)
-
-
-@pytest.mark.slow
-def test_address_is_refused_only_while_another_host_answers_for_it() -> None:
-    with network_namespace() as node, network_namespace() as other:
-        node.sh(f"ip link add v0 up type veth peer name v0 address 02:00:00:00:00:21 netns {other.pid}")
-        node.sh("ip address add 10.1.0.1/24 dev v0; ip address add 10.1.0.10/32 dev v0")
-        other.sh("ip link set v0 up; ip address add 10.1.0.21/24 dev v0")
-        node.wait_for_link("UP")
-        with pytest.raises(StepError, match="02:00:00:00:00:21"):
-            in_namespace(node.pid, lambda: plan("10.1.0.21"))
-        other.sh("ip address flush dev v0")
-        for vip in ("10.1.0.21", "10.1.0.10", "10.2.0.10"):
-            assert in_namespace(node.pid, lambda vip=vip: plan(vip)).steps
 
 
 @pytest.mark.parametrize(("paths", "links", "notes"), [("a", [], 0), ("ab", [], 1), ("ab", ["link"], 0)])
@@ -86,21 +78,28 @@ resource.by-node = {{ kit = "ip", node.a.address = "192.0.2.11/32", node.b.addre
         assert address.plan_address(cluster, "app", may_join=True) == address.VirtualAddress(None)
 
 
-@pytest.mark.parametrize(
-    ("platform", "option", "device", "is_refused"),
-    [
-        ("other", "", "eth0", True),
-        ("other", "--route", "eth0", False),
-        ("aws", "--no-route", "eth0", False),
-        ("other", "", "lo", False),
-        ("other", "", None, False),
-    ],
-)
-def test_answer_to_arp_counts_only_on_an_ordinary_network(
-    site, monkeypatch, platform, option, device, is_refused
-):
-    site.agents.text = site.agents.text.replace("[comm_path]", f'platform = "{platform}"\n[comm_path]')
-    monkeypatch.setattr(address, "device_with_address", lambda _: device)
-    monkeypatch.setattr(address, "find_holder", lambda *_: "02:00:00:00:00:21")
-    code, output = site.run(f"{STATELESS} --vip {VIP} {option} --dry-run")
-    assert (bool(code), "already answers for" in output) == (is_refused, is_refused)
+@pytest.mark.parametrize("option", ["", "--dry-run"])
+def test_address_that_the_agent_finds_taken_is_refused_before_any_change(site, option):
+    site.agents.outcomes[VIP, True] = ChangeReport(accepted=True, text="", taken_addresses=[TAKEN])
+    before = site.agents.text
+    output = site.refuse(f"{STATELESS} --vip {VIP} {option}")
+    assert TAKEN.text in output
+    assert "add --force" in output
+    assert site.agents.text == before
+
+
+def test_taken_address_is_refused_at_its_field_even_beside_fixable_findings(site):
+    refusals = [RefusalView(node="a", text="starts at boot", tag="app", code="starts-at-boot")]
+    report = ChangeReport(accepted=False, text="", refusals=refusals, taken_addresses=[TAKEN])
+    site.agents.outcomes[VIP, True] = report
+    with pytest.raises(StepError, match="already answers") as raised:
+        Cluster(site.parse(STATELESS)).validate(VIP, fixable={("app", "starts-at-boot")})
+    assert raised.value.field == "vip"
+
+
+@pytest.mark.parametrize("option", ["", "--force"])
+def test_only_force_lets_the_agent_take_an_address(site, monkeypatch, option):
+    apply = Mock(wraps=site.agents.apply_config)
+    monkeypatch.setattr(site.agents, "apply_config", apply)
+    site.succeed(f"{STATELESS} --vip {VIP} {option}")
+    assert {TAKE_ADDRESS in call.kwargs["allow"] for call in apply.call_args_list} == {bool(option)}

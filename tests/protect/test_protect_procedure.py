@@ -28,7 +28,7 @@ from agent.guided.hosts.tree_copy import TreeCopy
 from agent.guided.outage import Outage
 from agent.guided.steps import StepError
 from agent.protect import cluster, command
-from agent.protect.clients import address, exports
+from agent.protect.clients import exports
 from agent.protect.cluster import BaseCluster
 from agent.protect.data import abandonment, database, growth, migration, storage
 from agent.protect.inspection import advice, application, discovery, jobs, preflight, trial
@@ -386,7 +386,6 @@ class Site:
             (mirror_setup, "list_free_disks needs_mdadm_change"),
             (Outage, "_arrange_repetition"),
             (Preparation, "plan_steps"),
-            (address, "device_with_address find_holder"),
             (writers, "_find_holders _processes describe_private_mounts"),
             (os, "fsync"),
         ):

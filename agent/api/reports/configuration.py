@@ -7,7 +7,7 @@ from typing import Literal
 import msgspec
 
 from agent.api.reports.commands import AnswerReport
-from agent.api.reports.plans import InterruptionView
+from agent.api.reports.plans import InterruptionView, TakenAddressView
 
 # Request timeout for a cluster-wide change. A slower change continues in the background.
 APPLIED_WITHIN_S = 65.0
@@ -50,6 +50,8 @@ class ChangeReport(AnswerReport, frozen=True, kw_only=True):
     refusals: list[RefusalView] | None = None
     # The effects on clients. None except in an accepted dry run.
     interruptions: list[InterruptionView] | None = None
+    # The addresses in use that the change adds. They reject a change, but not its dry run.
+    taken_addresses: list[TakenAddressView] | None = None
 
 
 class VersionView(msgspec.Struct, frozen=True, kw_only=True):

@@ -51,6 +51,15 @@ class InterruptionView(msgspec.Struct, frozen=True, kw_only=True):
     phrase: dict[str, Any]  # The translatable form of `text`.
 
 
+class TakenAddressView(msgspec.Struct, frozen=True, kw_only=True):
+    """A virtual IP address that a configuration change adds, but that is already in use."""
+
+    tag: str  # The resource that would add the address.
+    address: str
+    text: str  # The evidence, which names the address and its user.
+    phrase: dict[str, Any]  # The translatable form of `text`.
+
+
 class PlanReport(msgspec.Struct, frozen=True, kw_only=True):
     """The predicted effect of a simulated event or configuration change on the hierarchies."""
 
@@ -65,3 +74,5 @@ class PlanReport(msgspec.Struct, frozen=True, kw_only=True):
     obstacles: str = ""  # The reason why the stop on the owner would fail. A command then needs `--force`.
     # The effects of a configuration change on clients. None for other events.
     interruptions: list[InterruptionView] | None = None
+    # The addresses in use that a configuration change adds. The command then needs `--force`.
+    taken_addresses: list[TakenAddressView] | None = None

@@ -22,11 +22,9 @@ from agent.arbiters.factory import open_arbiter
 from agent.aws import AwsSession
 from agent.comm import keys
 from agent.config.model import Config
-from agent.config.records import PLATFORM
 from agent.config.toml.host_port import HostPort
 from agent.console.ports import CONSOLE_USER, HOST, console_port
 from agent.core.ids import HierarchyId, NodeId, Tag
-from agent.doctor.host import is_ec2_instance
 from agent.executor.checks.check_runner import run_check
 from agent.executor.checks.probe import build_probes
 from agent.executor.factory import KitFactory
@@ -43,6 +41,7 @@ from agent.fencing import watchdog
 from agent.fencing.factory import open_fence
 from agent.i18n import in_english
 from agent.notify import validation as notices
+from agent.reconfig.addresses.taken import is_in_vpc
 from agent.reconfig.arbiter_admission import find_foreign_records
 from agent.runtime.external import PROBE_TIMEOUT_S, is_reachable
 from agent.system import support
@@ -208,9 +207,7 @@ async def _validate_resource(
             remedy = f"{provider} will provide the missing item when that resource is in service"
             finding = replace(finding, note=True, remedy=remedy)
         findings.append(finding)
-    uses_ec2 = any("ec2" in other.aws_services for other in kits.values())  # Any host can use an arbiter.
-    is_in_vpc = uses_ec2 or config.records.get(PLATFORM) == "aws"
-    if isinstance(kit, IpKit) and not (is_in_vpc or is_ec2_instance()):
+    if isinstance(kit, IpKit) and not is_in_vpc(config):
         # A note gets a location only if the file sets its key, which is then a deliberate choice.
         notes = await kit.announcement_notes()
         findings += [note for note in notes if with_location(config, node, tag, note) == note]

@@ -136,6 +136,10 @@ class _EditSession:
         if plan.refused:
             print_error(plan.refused)
             return False
+        if plan.taken_addresses and not self._options.force:
+            reasons = "\n".join(f"{view.tag}: {view.text}" for view in plan.taken_addresses)
+            print_error(reasons, "choose an unused address, or take it over with `kage config edit --force`")
+            return False
         with redirect_stdout(sys.stderr if self._options.json else sys.stdout):
             print_diff(self._base, text, "active", "new")
             screen = Screen.for_stdout()

@@ -7,7 +7,7 @@ from argparse import Action, ArgumentParser, Namespace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from agent.api.requests.data_overrides import DETACH_DATA, USE_OUTDATED_MIRROR
+from agent.api.requests.overrides import DETACH_DATA, USE_OUTDATED_MIRROR
 from agent.cli.parser.values import duration_ms
 from agent.system.paths import STATE_DIR
 
@@ -162,6 +162,12 @@ def add_force_quorum(parser: ArgumentParser, *, moves: bool = False) -> None:
         help="continue even if the cluster would lose quorum"
         + (", a stop may fail, or a node that takes over fails its checks" if moves else ""),
     )
+
+
+def add_force_change(parser: ArgumentParser) -> None:
+    """Add `--force` to a subcommand that can make any change to the configuration."""
+    text = "continue even if the cluster would lose quorum, or a new virtual IP address is in use"
+    parser.add_argument("--force", action="store_true", help=text)
 
 
 def add_data_overrides(parser: ArgumentParser) -> None:

@@ -129,6 +129,9 @@ def _add_address_options(parser: ArgumentParser) -> None:
     )
     choice.add_argument("--no-vip", action="store_true", help="add no virtual IP address")
     parser.add_argument(
+        "--force", action="store_true", help="add the virtual IP address even if it is in use"
+    )
+    parser.add_argument(
         "--route",
         action=BooleanOptionalAction,
         help=(

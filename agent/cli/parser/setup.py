@@ -10,6 +10,7 @@ from agent.cli.parser.builder import (
     add_data_overrides,
     add_dry_run,
     add_file,
+    add_force_change,
     add_force_quorum,
     add_hierarchy,
     add_node,
@@ -134,7 +135,7 @@ def _config(commands: CommandGroup) -> None:
         "edit the configuration with $VISUAL or $EDITOR, review the plan, and apply it cluster-wide",
     )
     _add_change_timeout(edit)
-    add_force_quorum(edit)
+    add_force_change(edit)
     edit.set_defaults(dry_run=False)
     reload = actions.add(
         "reload", "setup.config:reload", "make this node's agent reload its configuration file"
@@ -148,7 +149,7 @@ def _config(commands: CommandGroup) -> None:
     add_dry_run(apply)
     add_file(apply)
     _add_change_timeout(apply)
-    add_force_quorum(apply)
+    add_force_change(apply)
     base = apply.add_mutually_exclusive_group()
     base.add_argument("--overwrite", action="store_true", help=_OVERWRITE_HELP)
     base.add_argument(
@@ -189,7 +190,7 @@ def _config(commands: CommandGroup) -> None:
         "number", type=int, metavar="NUMBER", help="the version number, as shown by `kage config history`"
     )
     _add_change_timeout(rollback)
-    add_force_quorum(rollback)
+    add_force_change(rollback)
     rollback.add_argument("--overwrite", action="store_true", help=_OVERWRITE_HELP)
     for parser in (edit, reload, apply, rollback):
         add_data_overrides(parser)

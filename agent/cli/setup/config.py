@@ -10,6 +10,7 @@ from argparse import Namespace
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -19,7 +20,7 @@ from agent.api.errors import AgentTimeoutError, ApiError, Unreachable
 from agent.api.lookup import find_hierarchy, unknown_name_message
 from agent.api.reports import ChangeReport, ConfigReport, VersionView
 from agent.api.reports.configuration import APPLIED_WITHIN_S
-from agent.api.requests.data_overrides import DATA_OVERRIDES, DETACH_DATA
+from agent.api.requests.overrides import DATA_OVERRIDES, DETACH_DATA, TAKE_ADDRESS
 from agent.cli.common.arguments import read_options
 from agent.health.goals import Observation
 from agent.system.text import sanitize
@@ -46,7 +47,7 @@ class ChangeOptions:
     dry_run: bool = False
     timeout: int | None = None  # In milliseconds. With None, the agent derives it from the configuration.
     overwrite: bool = False  # Discard a version or a file edit that only another node has.
-    force: bool = False  # Apply the change even if the cluster loses its quorum.
+    force: bool = False  # Apply the change even if the cluster loses its quorum, or an address is in use.
     allow: Sequence[str] = ()  # The given options of `DATA_OVERRIDES`.
 
 
@@ -224,7 +225,8 @@ def apply_config_text(
     interrupt_hint = "" if options.dry_run else FOLLOW_HINT
     with ProgressLine(enabled=not options.json, interrupt_hint=interrupt_hint) as progress:
         progress.update("validating the configuration on every node")
-        report = client.apply_config(
+        submit = partial(
+            client.apply_config,
             text,
             dry_run=options.dry_run,
             instead_of=base_digest,
@@ -232,8 +234,13 @@ def apply_config_text(
             overwrite=options.overwrite,
             lose_quorum=options.force,
             timeout_ms=options.timeout,
-            allow=list(options.allow),
         )
+        report = submit(allow=list(options.allow))
+        # The override skips the test, so only a first attempt without it can tell what is taken over.
+        if options.force and not options.dry_run and (taken := report.taken_addresses):
+            for view in taken:
+                print_error(f"warning: {view.tag}: {view.text}")
+            report = submit(allow=[*options.allow, TAKE_ADDRESS])
     if report.outcome == "rejected":
         report = msgspec.structs.replace(report, text=_unmask(client, report.text, text, name))
     if line_offset:

@@ -1,7 +1,7 @@
 // The Configuration screen. Its forms edit a draft of the configuration's text, which is then previewed and applied as a whole.
 // The agent describes each form, makes each edit and validates it. The draft may hold secrets, so it is never stored.
 import { html, useEffect, useRef, useState } from "./vendor/htm-preact-3.1.1.js";
-import { ChangePlan, applyAndFollow, fetchReport, isApplicable, planChange } from "./configuration.js";
+import { ChangePlan, applyAndFollow, fetchReport, isApplicable, planChange, withOverride } from "./configuration.js";
 import { Dialog, noBreak, withCode } from "./dialog.js";
 import { Form } from "./form.js";
 import { CommandResult } from "./overview.js";
@@ -38,16 +38,22 @@ export function suggestions(hosts, { suggest, node }) {
   return [...notes].map(([value, texts]) => [value, texts.join(t("comma"))]);
 }
 
-/** Convert the errors of a submitted form to the result that `Form` expects. `only` is the key of the one visible field, if any. */
-function describeRejection(draft, fields, values, only) {
+/** Convert the errors of a submitted form to the result that `Form` expects. `only` is the key of the one visible field, if any.
+ * `option` has the remedies that the user has already chosen. */
+function describeRejection(draft, fields, values, only, option) {
   const isMissing = (key) => fields.some((field) => field.key === key && field.required) && values[key]?.length === 0;
   const errors = Object.entries(draft.errors);
   const rejection = {
     errors: Object.fromEntries(errors.map(([key, text]) => [key, isMissing(key) ? { text: t("field-missing") } : text])),
     error: errors.filter(([key]) => only && key !== only).map((pair) => pair.join(": ")).join(" "),
   };
+  const taken = Object.entries(draft.taken_addresses ?? {});
+  if (taken.length) return {
+    errors: Object.fromEntries(taken.map(([key, phrase]) => [key, eventText({ phrase, text: draft.errors[key] })])),
+    remedies: Object.fromEntries(taken.map(([key]) => [key, { text: t("take-address"), option: { ...option, takesAddress: true } }])),
+  };
   if (!draft.join_refusal) return rejection;
-  const remedy = { text: t("wait-instead", { names: draft.wait_for }), option: draft.wait_for };
+  const remedy = { text: t("wait-instead", { names: draft.wait_for }), option: { ...option, waitFor: draft.wait_for } };
   return { ...rejection, errors: { ...rejection.errors, depends_on: eventText({ phrase: draft.join_refusal, text: draft.errors.depends_on }) }, remedies: { depends_on: remedy } };
 }
 
@@ -68,10 +74,10 @@ function TableForm({ model, heading, lead, request, source, described, only }) {
     const response = await fetchReport(model, "/v1/config/form", { ...body, values: { kit } });
     if (chosenKit.current === kit) setFields(response.error ? described : response);
   };
-  const submit = async (values, waitFor) => {
-    const draft = await fetchReport(model, "/v1/config/edit", { ...body, values, wait_for: waitFor });
+  const submit = async (values, option = {}) => {
+    const draft = await fetchReport(model, withOverride("/v1/config/edit", option.takesAddress), { ...body, values, wait_for: option.waitFor });
     if (draft.error) return draft;
-    if (Object.keys(draft.errors).length) return describeRejection(draft, fields, values, only);
+    if (Object.keys(draft.errors).length) return describeRejection(draft, fields, values, only, option);
     if (draft.joined) model.showResult(t("join-done", { absorbed: draft.absorbed, name: draft.joined }));
     model.set({ draft: { ...draft, base: source.base, isOutdated: model.draft.isOutdated || model.draft.base?.text !== source.base.text } });
     if (request.delete) setTimeout(() => document.getElementById("draft").focus()); // The button that opened the dialog is gone.
@@ -124,10 +130,11 @@ function Hierarchy({ model, name, hierarchy }) {
 function Review({ model }) {
   const [{ text, base, diff }] = useState(model.draft);
   const [plan, setPlan] = useState(null);
+  const [takesAddress, setTakesAddress] = useState(false);
   useEffect(() => { planChange(model, text).then(setPlan); }, []);
-  const submit = () => applyAndFollow(model, { text, instead_of: base.text_digest }).then(() => loadDraft(model, { keepEdits: true }));
-  return html`<${Dialog} model=${model} heading=${t("review")} confirm=${{ text: t("apply"), submit, disabled: !isApplicable(plan) }} cancelLabel=${t("keep-editing")}>
-    <${ChangePlan} plan=${plan} advice=${t("draft-kept")} /><h3>${t("changed-lines")}</h3>
+  const submit = () => applyAndFollow(model, { text, instead_of: base.text_digest }, takesAddress).then(() => loadDraft(model, { keepEdits: true }));
+  return html`<${Dialog} model=${model} heading=${t("review")} confirm=${{ text: t("apply"), submit, disabled: !isApplicable(plan, takesAddress) }} cancelLabel=${t("keep-editing")}>
+    <${ChangePlan} plan=${plan} advice=${t("draft-kept")} takesAddress=${takesAddress} setTakesAddress=${setTakesAddress} /><h3>${t("changed-lines")}</h3>
     <pre class="diff" tabindex="0" role="region" aria-label=${t("changed-lines")} lang="en">${diff.map((line) => html`<${{ "+": "ins", "-": "del" }[line[0]] ?? "span"}>${line.startsWith("@@") ? "⋯" : line}${"\n"}<//>`)}</pre><//>`;
 }
 

@@ -4,7 +4,7 @@ import { Bars } from "./bars.js";
 import { Dialog, noBreak, withCode } from "./dialog.js";
 import { Predictions, fetchPlan } from "./plan.js";
 import { shape } from "./shapes.js";
-import { eventText, t } from "./words.js";
+import { eventText, sentence, t } from "./words.js";
 
 /** Return the report that a request responds with, or {error} with the text of its failure. */
 export async function fetchReport(model, target, body) {
@@ -19,9 +19,11 @@ export async function fetchReport(model, target, body) {
 const APPLY_TIMEOUT_MS = 70000;
 const POLL_INTERVAL_MS = 1000;
 
+export const withOverride = (target, takesAddress) => (takesAddress ? `${target}?allow=take-address` : target);
+
 /** Apply a configuration, and keep showing its state while it is pending. The change may restart the agent. */
-export async function applyAndFollow(model, body) {
-  let report = await model.sendCommand("/v1/config/apply", body, { timeoutMs: APPLY_TIMEOUT_MS });
+export async function applyAndFollow(model, body, takesAddress) {
+  let report = await model.sendCommand(withOverride("/v1/config/apply", takesAddress), body, { timeoutMs: APPLY_TIMEOUT_MS });
   const deadline = Date.now() + (report?.timeout_ms ?? 0);
   while (report?.outcome === "pending" && report.timeout_ms && Date.now() < deadline) {
     await new Promise((resolve) => { setTimeout(resolve, POLL_INTERVAL_MS); });
@@ -32,7 +34,7 @@ export async function applyAndFollow(model, body) {
 }
 
 export const planChange = (model, text) => fetchPlan(model, "/v1/config/plan", { text }, APPLY_TIMEOUT_MS);
-export const isApplicable = (plan) => plan && !plan.refused && !plan.unknown && !plan.quorum_loss;
+export const isApplicable = (plan, takesAddress) => plan && !plan.refused && !plan.unknown && !plan.quorum_loss && (takesAddress || !plan.taken_addresses);
 
 /** Render what the clients of one hierarchy or pool would notice. A pool has no `prediction`. */
 function ClientEffect({ name, interruptions, prediction = {} }) {
@@ -52,23 +54,30 @@ function ClientEffects({ plan }) {
     prediction=${plan.hierarchies.find(({ hierarchy }) => hierarchy === name)} />`)}<${Predictions} plan=${{ ...plan, hierarchies: [] }} />`;
 }
 
+/** Render the addresses in use that a change adds, and the confirmation without which it cannot be applied. */
+function TakenAddresses({ taken, takesAddress, setTakesAddress }) {
+  return html`${taken.map(sentence).map(({ lang, text }) => html`<p key=${text} class="lead" lang=${lang}>${shape("osf")} <b>${withCode(text)}</b></p>`)}
+    <label class="toggle"><input type="checkbox" checked=${takesAddress} onChange=${() => setTakesAddress(!takesAddress)} />${t("take-addresses")}</label>`;
+}
+
 /** Render the plan of a change. `advice` follows the heading of a refusal. */
-export function ChangePlan({ plan, advice }) {
+export function ChangePlan({ plan, advice, ...override }) {
   const refusal = plan?.refused || plan?.quorum_loss;
-  return html`<div role="status">${!plan ? t("asking") : refusal ? html`<p class="lead">${shape("osf")} <b>${t("change-refused")}</b> ${advice}</p><pre lang="en">${withCode(refusal)}</pre>` : html`<${ClientEffects} plan=${plan} />`}</div>`;
+  return html`<div role="status">${plan?.taken_addresses && html`<${TakenAddresses} taken=${plan.taken_addresses} ...${override} />`}${!plan ? t("asking") : refusal ? html`<p class="lead">${shape("osf")} <b>${t("change-refused")}</b> ${advice}</p><pre lang="en">${withCode(refusal)}</pre>` : html`<${ClientEffects} plan=${plan} />`}</div>`;
 }
 
 export function Configuration({ model }) {
   const [active, setActive] = useState(null); // The active configuration.
   const [text, setText] = useState("");
   const [preview, setPreview] = useState(null); // The plan that the agents returned for `preview.text`.
+  const [takesAddress, setTakesAddress] = useState(false);
   useEffect(() => { fetchReport(model, "/v1/config").then((config) => { setActive(config); if (config.digest) setText(config.text); }); }, []);
   const body = { text, instead_of: active?.text_digest ?? "" };
-  const requestPreview = async () => { setPreview({ text }); setPreview({ text, plan: await planChange(model, text) }); };
+  const requestPreview = async () => { setTakesAddress(false); setPreview({ text }); setPreview({ text, plan: await planChange(model, text) }); };
   const isPreviewed = preview?.text === text;
   const plan = isPreviewed && preview.plan;
-  return html`<${Dialog} model=${model} heading=${t("configure")} confirm=${{ text: t("apply"), submit: () => applyAndFollow(model, body), disabled: !isApplicable(plan) }} cancelLabel=${t("close")} hasEdits=${active?.digest && text !== active.text}>
+  return html`<${Dialog} model=${model} heading=${t("configure")} confirm=${{ text: t("apply"), submit: () => applyAndFollow(model, body, takesAddress), disabled: !isApplicable(plan, takesAddress) }} cancelLabel=${t("close")} hasEdits=${active?.digest && text !== active.text}>
     ${active?.digest ? html`<label>${t("configure-how")}<textarea rows="16" spellcheck="false" lang="en" value=${text} onInput=${(event) => setText(event.currentTarget.value)}></textarea></label>
       <p><button type="button" class="btn" disabled=${text === active.text} onClick=${requestPreview}>${t("look-first")}</button></p>` : html`<p class="lead" lang="en">${active?.error ?? t("asking")}</p>`}
-    ${isPreviewed && html`<${ChangePlan} plan=${plan} />`}<//>`;
+    ${isPreviewed && html`<${ChangePlan} plan=${plan} takesAddress=${takesAddress} setTakesAddress=${setTakesAddress} />`}<//>`;
 }

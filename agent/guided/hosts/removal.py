@@ -19,6 +19,7 @@ from agent.guided.hosts.record import (
     pending_settings_path,
     save_record,
 )
+from agent.reconfig.addresses.kept import read_address_units
 from agent.system.files.atomic_file import replace_file
 from agent.system.systemd.unit_properties import split_list
 from recovery_kits.systemd import guard
@@ -26,7 +27,6 @@ from recovery_kits.systemd import guard
 DIRECTORY = "unprotect"  # In the state directory.
 STARTED_BY = "WantedBy,RequiredBy,BoundBy,UpheldBy,TriggeredBy"
 DELEGATE_UNIT = "kagemusha-removal.service"
-ADDRESS_UNIT_HEADER = "# Written by `kage unprotect --keep-address`."
 
 
 def show(unit: str, properties: str) -> list[str]:
@@ -41,12 +41,7 @@ def flush_units() -> None:
 
 def find_address_units(addresses: Collection[str]) -> list[Path]:
     """Return the units with which an earlier `kage unprotect` kept one of these addresses on this host."""
-    found = []
-    for path in filter(Path.is_file, guard.UNITS.glob("*-address.service")):
-        text = path.read_text(errors="replace")
-        if text.startswith(ADDRESS_UNIT_HEADER) and any(f" {address}/" in text for address in addresses):
-            found.append(path)
-    return found
+    return [unit.path for unit in read_address_units() if not set(unit.addresses).isdisjoint(addresses)]
 
 
 def delete_address_units(addresses: Collection[str]) -> None:

@@ -14,10 +14,9 @@ from agent.core.text.phrases import message
 from agent.guided import conventions
 from agent.guided.steps import Step, StepError
 from agent.protect import tables
-from agent.protect.clients.neighbors import find_holder
 from agent.protect.cluster import Cluster
 from agent.provision.entry_points.lookup import requested
-from agent.system.devices import AUTO, device_with_address
+from agent.system.devices import AUTO
 from agent.terminal import exits
 from agent.terminal.sentences import Paragraph, Sentence
 
@@ -77,8 +76,6 @@ def plan_address(cluster: Cluster, name: str, *service_tags: str, may_join: bool
             field="vip",
         )
     has_route = conventions.is_on_aws(cluster.text) if options.route is None else options.route
-    if not (has_route or conventions.is_on_aws(cluster.text)):  # A VPC answers ARP requests itself.
-        _require_unused(cluster, vip)
     new_tables = _render(cluster, name, service_tags, vip, has_route=has_route)
     add = partial(add_resources, cluster, name, new_tables, [f"{name}-route", f"{name}-ip"])
     summary = Sentence(message("step-vip-route" if has_route else "step-vip", address=str(vip)))
@@ -92,18 +89,6 @@ def _require_movable(vip: Address) -> None:
     except InvalidValueError as error:
         hint = Sentence(message("hint-other-vip"), cli="add --vip ADDRESS, or --no-vip")
         raise StepError(str(error), hint, exits.USAGE, field="vip") from error
-
-
-def _require_unused(cluster: Cluster, vip: Address) -> None:
-    """Raise StepError if another host has the address, because its announcement would cut that host off."""
-    device = device_with_address(str(node_address(cluster, cluster.me)))
-    if device and device != "lo" and (mac := find_holder(vip, device)):
-        text = Sentence(message("mistake-vip-in-use", mac=mac, address=str(vip), device=device))
-        cli = (
-            "choose an unused address with --vip, or remove it from that host. If a router answers by proxy "
-            "ARP, add --no-vip, and configure the address with `kage config edit`"
-        )
-        raise StepError(text, Sentence(message("hint-other-vip"), cli=cli), field="vip")
 
 
 def describe_unwatched_interface(cluster: Cluster, name: str) -> list[str]:

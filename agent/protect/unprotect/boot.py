@@ -10,19 +10,15 @@ from pathlib import Path
 from agent.api.requests.hosts import HostError
 from agent.guided import host
 from agent.guided.hosts import system
-from agent.guided.hosts.removal import ADDRESS_UNIT_HEADER, STARTED_BY, flush_units, show
+from agent.guided.hosts.removal import STARTED_BY, flush_units, show
 from agent.protect.clients.exports import HOST_EXPORTS
+from agent.reconfig.addresses.kept import ADDRESS_UNIT_HEADER, address_unit
 from agent.system.files import file_labels
 from agent.system.files.atomic_file import replace_file
 from agent.system.text import shell_word
 from recovery_kits.systemd import guard
 
 ADDRESS_POLL_INTERVAL_S = 2
-
-
-def address_unit(name: str) -> str:
-    """Return the name of the unit that adds the kept addresses of a service."""
-    return f"{name}-address.service"
 
 
 def keep_addresses(name: str, addresses: Mapping[str, str], units: Sequence[str], config: Path) -> None:

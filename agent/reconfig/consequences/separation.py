@@ -17,7 +17,7 @@ from typing import Any
 
 import msgspec
 
-from agent.api.requests.data_overrides import DETACH_DATA, USE_OUTDATED_MIRROR
+from agent.api.requests.overrides import DETACH_DATA, USE_OUTDATED_MIRROR
 from agent.config.model import Config
 from agent.config.records import RECEIPTS, read_records
 from agent.core.text.phrases import Phrase, message

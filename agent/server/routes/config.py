@@ -15,7 +15,7 @@ from starlette.responses import Response
 from agent.api.reports import ChangeReport, ConfigReport, ConfigText, PlanReport, VersionView
 from agent.api.reports.configuration import APPLIED_WITHIN_S, RefusalView
 from agent.api.reports.plans import InterruptionView
-from agent.api.requests.data_overrides import DATA_OVERRIDES
+from agent.api.requests.overrides import OVERRIDES
 from agent.api.transport.caller import current_caller
 from agent.api.transport.responses import (
     MAX_CONFIG_BODY_BYTES,
@@ -137,13 +137,13 @@ class ConfigEndpoints:
 
     async def reload(self, request: Request) -> Response:
         """Reload this node's configuration file and respond with the result."""
-        result = await self._reloader.reload(allow=_read_overrides(request))
+        result = await self._reloader.reload(allow=read_overrides(request))
         return command_response(self._reload_report(result))
 
     async def preview(self, request: Request) -> Response:
         """Respond with the changes that reloading this node's configuration file would make."""
         async with asyncio.timeout(APPLIED_WITHIN_S):
-            result = await self._reloader.preview(allow=_read_overrides(request))
+            result = await self._reloader.preview(allow=read_overrides(request))
             result = _with_interruptions(result, await self._forecast_interruptions(result, None) or [])
         return command_response(answer_report(result))
 
@@ -167,7 +167,7 @@ class ConfigEndpoints:
                 name=params.name,
                 user=current_caller(),
                 overwrite=params.overwrite,
-                allow=_read_overrides(request),
+                allow=read_overrides(request),
                 timeout_s=None if params.timeout_ms is None else params.timeout_ms / 1_000,
             )
             interruptions = None
@@ -220,7 +220,7 @@ class ConfigEndpoints:
         try:
             async with asyncio.timeout(APPLIED_WITHIN_S):
                 return to_json(
-                    await self._reports.plan_config(params.text, params.name, allow=_read_overrides(request))
+                    await self._reports.plan_config(params.text, params.name, allow=read_overrides(request))
                 )
         except LookupError as error:
             raise HttpError(504, str(error), "run `kage node list` to see the state of each node") from None
@@ -249,12 +249,12 @@ async def read_config_body(request: Request) -> bytes:
         raise HttpError(408, error, "send the request again") from None
 
 
-def _read_overrides(request: Request) -> list[str]:
+def read_overrides(request: Request) -> list[str]:
     """Return the values of the query parameter `allow`. Raise `HttpError` if one is unknown."""
     overrides = request.query_params.getlist("allow")
-    if unknown := [name for name in overrides if name not in DATA_OVERRIDES]:
+    if unknown := [name for name in overrides if name not in OVERRIDES]:
         error = f'invalid query parameter allow: "{unknown[0][:40]}" is not an override'
-        raise HttpError(400, error, f"use {' or '.join(DATA_OVERRIDES)}, or repeat the parameter for both")
+        raise HttpError(400, error, f"use {' or '.join(OVERRIDES)}, and repeat the parameter for several")
     return overrides
 
 
@@ -277,4 +277,5 @@ def _change_report(result: ChangeResult, *, dry_run: bool = False) -> ChangeRepo
             for node, response in result.refusals.items()
             for text, tag, code in reasons_in(response)
         ],
+        taken_addresses=list(result.taken_addresses) or None,
     )

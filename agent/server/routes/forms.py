@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import TypeVar
 
 from starlette.requests import Request
 from starlette.responses import Response
@@ -14,10 +15,12 @@ from agent.config.forms import Draft, Form, FormField, FormRequest
 from agent.config.toml.editor import ConfigEditError
 from agent.guided.hosts.service import HostService
 from agent.server.openapi import Guard, Operation, console_get, console_post
-from agent.server.routes.config import read_config_body
+from agent.server.routes.config import read_config_body, read_overrides
 from agent.server.views.facade import Facade
 from agent.system.blocking import BlockingRunner
 from recovery_kits.registry import kits
+
+_Result = TypeVar("_Result")
 
 
 class FormEndpoints:
@@ -43,6 +46,7 @@ class FormEndpoints:
                 "Write a form to a draft, and validate the result",
                 answer=Draft,
                 body=FormRequest,
+                query=("allow",),
             ),
             console_get(
                 "/v1/config/hosts",
@@ -54,20 +58,30 @@ class FormEndpoints:
 
     async def describe(self, request: Request) -> Response:
         """Respond with the fields of the form that the request selects."""
-        return await self._respond(request, Form.fields)
+        return to_json((await self._open(request)).fields())
 
     async def edit(self, request: Request) -> Response:
         """Respond with the draft that results from the submitted form."""
+        allow = read_overrides(request)
+        form = await self._open(request)
         active = self._reports.active_config()
         running = self._reports.running_hierarchies()
         region = self._reports.host_region()
-        return await self._respond(request, lambda form: form.submit(active, running, region))
+        draft = await self._run(lambda: form.submit(active, running, region))
+        if not draft.errors and (keys := form.find_entered_addresses()):
+            found = await self._reports.find_taken_addresses(draft.text, allow)
+            if taken := {keys[view.address]: view.phrase for view in found if view.address in keys}:
+                draft = form.reject_taken(taken)
+        return to_json(draft)
 
-    async def _respond(self, request: Request, work: Callable[[Form], object]) -> Response:
+    async def _open(self, request: Request) -> Form:
         hint = 'send {"text": "…", "table": ["hierarchy", "NAME"]}'
         body = decode(await read_config_body(request), FormRequest, hint)
+        return await self._run(lambda: Form(body, kits()))
+
+    async def _run(self, work: Callable[[], _Result]) -> _Result:
         try:
-            return to_json(await self._runner.run(lambda: work(Form(body, kits()))))
+            return await self._runner.run(work)
         except ConfigEditError as error:
             raise HttpError(400, str(error)) from error
 

@@ -9,6 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
+
 from agent.api.lookup import find_hierarchy
 from agent.api.reports import (
     ConfigReport,
@@ -26,7 +28,7 @@ from agent.api.reports import (
 )
 from agent.api.reports.balancers import BALANCERS
 from agent.api.reports.commands import BystandersReport
-from agent.api.reports.plans import InterruptionView
+from agent.api.reports.plans import InterruptionView, TakenAddressView
 from agent.api.reports.pools import MonitoringStatus
 from agent.api.reports.readiness_checks import CHECKS, CheckId, identify
 from agent.api.reports.topology import TopologyReport
@@ -346,7 +348,17 @@ class Facade:
         forecast = await self.forecast_votes(text, name)
         remarks = [*checked.all_text.splitlines(), *forecast.remarks]
         report = plan_report("config-apply", name, simulation, remarks, quorum_loss=forecast.quorum_loss)
+        report = msgspec.structs.replace(report, taken_addresses=list(checked.taken_addresses) or None)
         return with_client_impact(report, impact, simulation.courses)
+
+    async def find_taken_addresses(self, text: str, allow: Collection[str]) -> tuple[TakenAddressView, ...]:
+        """Return the addresses in use that the configuration `text` adds, or none if it is invalid."""
+        validator = self._services.reloader.validator
+        try:
+            config = await validator.read(text)
+        except ConfigRejectedError:
+            return ()
+        return (await validator.addresses.check(config, allow)).taken
 
     async def forecast_interruptions(self, text: str | None, name: str = "") -> list[InterruptionView]:
         """Return the effects on clients of the accepted configuration `text`, by default of this node's file.

@@ -56,6 +56,7 @@ from agent.readiness.files import search
 from agent.readiness.follow.staging import StagedSet
 from agent.reconfig import apply, forced_quorum
 from agent.reconfig.active import SavedConfig
+from agent.reconfig.addresses.survey import AddressQuery, AddressUse
 from agent.reconfig.history import PendingVersion, Version
 from agent.runtime import approvals, footprints, notice_replication, result, timer_stamps
 from agent.server.backend import explain, inspection, sign_outs, topology
@@ -106,6 +107,8 @@ FORMATS: dict[str, Any] = {
     "haproxy placed": dict[str, Placement],
     "configuration request": apply.ConfigRequest,
     "configuration response": apply.ConfigResponse,
+    "address-survey request": list[AddressQuery],
+    "address-survey response": dict[str, AddressUse],
     "drill request": drills._DrillRequest,
     "events request": notice_replication._NoticesRequest,
     "events response": notice_replication._NoticesResponse,

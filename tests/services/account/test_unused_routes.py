@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from agent.guided.hosts import removal
+from agent.reconfig.addresses.kept import ADDRESS_UNIT_HEADER
 from agent.services.account import unused_routes
 from agent.services.account.unused_routes import UnusedRoutes
 from recovery_kits.systemd import guard
@@ -67,9 +68,7 @@ def test_retained_address_keeps_its_routes_for_good(
     _restart_with(node, node.hierarchy())
     with monkeypatch.context() as patch:
         if evidence == "unit":
-            unit.write_text(
-                f"{removal.ADDRESS_UNIT_HEADER}\nExecStart=ip address replace 10.1.0.10/32 dev lo"
-            )
+            unit.write_text(f"{ADDRESS_UNIT_HEADER}\nExecStart=ip address replace 10.1.0.10/32 dev lo")
         else:
             patch.setattr("psutil.net_if_addrs", lambda: {"eth0": [SimpleNamespace(address="10.1.0.10")]})
         _restart_with(node)
