@@ -132,11 +132,9 @@ def build_jobs(agent: Agent, reloader: Reloader, socket_path: Path, staging: Sta
             restartable("backups", partial(services.backups.run, socket_path)),
             restartable("settings", follower.run),
         ]
-        jobs.append(
-            restartable(
-                "certificates", CertificateMonitor(agent.context, agent.readiness.application_files.scope).run
-            )
-        )
+        needs = agent.readiness.needs
+        certificates = CertificateMonitor(agent.context, needs.scope, needs.declared)
+        jobs.append(restartable("certificates", certificates.run))
         outdated = OutdatedDataMonitor(
             agent.context,
             agent.readiness.application_files.packages,

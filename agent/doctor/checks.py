@@ -197,7 +197,8 @@ CHECKS = (
     DoctorCheck(
         "leftovers",
         "host",
-        "only root can reach the copies of data that `kage protect` and `kage unprotect` have left",
+        "only root can reach the copies of data that `kage protect` and `kage unprotect` have left, and no "
+        "start guard has outlived its resource",
         lambda facts: leftovers.check_leftovers(facts.leftovers),
     ),
     DoctorCheck(

@@ -1,6 +1,8 @@
 """Finds and measures the copies of application data that `kage protect` and `kage unprotect` have left.
 
-Release 0.4.0 left them beside the data, and deleted its records of them, so only a search can find them all.
+It also finds the start guards that have outlived their resources.
+
+Release 0.4.0 left the copies beside the data, and deleted its records, so only a search can find them all.
 
 Invariants:
 - The search and the measurement are limited in both entries and time, and follow no symbolic link.
@@ -23,10 +25,11 @@ from pathlib import Path
 from agent.config.model import Config
 from agent.core.ids import NodeId
 from agent.doctor.contract import DoctorVerdict, FactUnavailableError, ok, warning
+from agent.executor.starts.start_guards import describe_abandoned_guard, list_managed_units
 from agent.system.files import leftovers
 from agent.system.text import shell_word
 from recovery_kits.filesystem.mounts import read_mounts
-from recovery_kits.systemd.guard import requires_mount
+from recovery_kits.systemd.guard import list_guarded_units, requires_mount
 
 ROOT, STATE_DIR = Path("/"), Path("/var/lib/kagemusha")
 WALK_TIMEOUT_S = 4.0  # Applies separately to the search and to all measurements.
@@ -60,6 +63,7 @@ class Leftovers:
     is_readable: bool = True
     occupied: tuple[Path, ...] = ()  # The resources' mount points that have files of their own.
     strays: tuple[Path, ...] = ()  # The private places of such files, which were not merged with the data.
+    guards: tuple[str, ...] = ()  # The units that have a start guard, but no resource on this node.
 
 
 def find_leftovers(config: Config, node: NodeId) -> Leftovers:
@@ -90,7 +94,11 @@ def find_leftovers(config: Config, node: NodeId) -> Leftovers:
                 found[key] = _describe(path, deadline)
     is_complete = walk.is_complete and len(paths) <= MAX_FINDINGS
     occupied = tuple(find_occupied(points))
-    return Leftovers(tuple(found.values()), is_complete, is_readable, occupied, tuple(strays[:MAX_FINDINGS]))
+    managed = {unit.name for unit in list_managed_units(config) if unit.node == node}
+    guards = tuple(unit for unit in list_guarded_units() if unit not in managed)
+    return Leftovers(
+        tuple(found.values()), is_complete, is_readable, occupied, tuple(strays[:MAX_FINDINGS]), guards
+    )
 
 
 def find_occupied(points: Collection[Path]) -> Iterator[Path]:
@@ -168,6 +176,8 @@ def check_leftovers(facts: Leftovers | FactUnavailableError) -> Iterator[DoctorV
             f"{place} has files that were written to a bare mount point, and were not merged with the data",
             "copy those that you need, and delete that directory",
         )
+    for unit in facts.guards:
+        yield warning(*describe_abandoned_guard(unit, "this node"))
     yield from _check_coverage(facts)
 
 

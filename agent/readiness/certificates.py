@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -26,8 +26,14 @@ DISK_TIMEOUT_S = 10.0
 class CertificateMonitor:
     """Keeps a condition for each certificate file that is about to expire, or has expired."""
 
-    def __init__(self, context: ServiceContext, scope_of: Callable[[str], Scope]) -> None:
+    def __init__(
+        self,
+        context: ServiceContext,
+        scope_of: Callable[[str], Scope],
+        declared_of: Callable[[HierarchyId], Sequence[Path]] = lambda _name: (),
+    ) -> None:
         self._context, self._scope_of, self._disk = context, scope_of, DiskRunner(DISK_TIMEOUT_S)
+        self._declared_of = declared_of
         self._expiring = dict[tuple[Kind, str], datetime]()
 
     async def run(self) -> None:
@@ -42,10 +48,11 @@ class CertificateMonitor:
         context, config = self._context, self._context.config
         names = (spec.name for spec in config.cluster.hierarchies if context.me in spec.nodes)
         scopes = {name: self._scope_of(name) for name in names}
+        declared = {name: self._declared_of(name) for name in scopes}
         found = await self._disk.run(
             lambda: {
                 (kind, path): expiry
-                for path, kind in dict(_candidates(config, scopes)).items()
+                for path, kind in dict(_candidates(config, scopes, declared)).items()
                 if (expiry := _imminent_expiry(Path(path)))
             }
         )
@@ -64,13 +71,16 @@ class CertificateMonitor:
         self._expiring = found
 
 
-def _candidates(config: Config, scopes: Mapping[HierarchyId, Scope]) -> Iterator[tuple[str, Kind]]:
+def _candidates(
+    config: Config, scopes: Mapping[HierarchyId, Scope], declared: Mapping[HierarchyId, Sequence[Path]]
+) -> Iterator[tuple[str, Kind]]:
     """Yield the files that may be certificates, and last those that a service uses. This blocks."""
     if config.console:
         yield str(config.console.table.certificate), Kind.CERTIFICATE_NOTE
     named = list[Path]()
     for name, scope in scopes.items():
         entries = [*config.compare.get(name, ()), *filter(is_required, config.uses.get(name, ()))]
+        entries += declared[name]
         named += [entry for entry in entries if entry.name != TREE]
         named += [entry.with_name("cert.pem") for entry in entries if entry.parent.parent == RENEWED_LINKS]
         with suppress(OSError):  # The readiness check reports a directory that cannot be listed.

@@ -39,6 +39,7 @@ from agent.core.node import Node
 from agent.core.state import Activity
 from agent.core.text.output import attach_output, with_output
 from agent.core.text.phrases import Phrase, Text, message
+from agent.executor.starts.start_guards import describe_abandoned_guards
 from agent.fencing.secretfiles import all_exposed_secrets
 from agent.reconfig.active import (
     SAVED_KEYS_FILE,
@@ -708,8 +709,9 @@ def _may_be_serving(node: Node, tag: Tag) -> bool:
 
 
 def _new_warnings(before: Config, after: Config) -> tuple[str, ...]:
-    """Return the configuration warnings that `after` has and `before` does not, and the lost records."""
-    return (*(note for note in after.notes if note not in before.notes), *describe_lost(before, after))
+    """Return the configuration warnings that `after` has and `before` does not, and what it abandons."""
+    notes = (note for note in after.notes if note not in before.notes)
+    return (*notes, *describe_lost(before, after), *describe_abandoned_guards(before, after))
 
 
 def _describe_effects(plan: Plan, active: Collection[Tag]) -> Iterator[Phrase]:

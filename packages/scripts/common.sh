@@ -105,6 +105,21 @@ Do not start their units by hand: if they use a mirror, the local files are outd
 END
 }
 
+# A start guard stays installed, because this host's data may be outdated.
+warn_of_start_guards() {
+    guarded=$(for file in /etc/systemd/system/*.d/zz-kagemusha-*.conf; do
+        [ ! -e "$file" ] || basename "$file" .conf
+    done | sed 's/^zz-kagemusha-//' | sort -u)
+    [ -n "$guarded" ] || return 0
+    sed 's/^/kagemusha: /' >&2 <<END
+These units keep their start guards, so systemd will skip their starts on this host:
+$guarded
+If this host may run such a UNIT and has its current data, remove the guard:
+    rm -f /etc/systemd/system/*.d/zz-kagemusha-UNIT.conf /etc/needrestart/conf.d/zz-kagemusha-UNIT.conf
+    systemctl daemon-reload
+END
+}
+
 # Copy the files without which the services cannot be returned to systemd. A failure stops the purge.
 back_up_before_purge() {
     protects_services || return 0
@@ -123,6 +138,7 @@ END
 
 retire_agent() {
     warn_of_protected_services
+    warn_of_start_guards
     rm -f $was_running
     if has_systemd; then
         systemctl disable --quiet --now $unit $other_units $(drill_timers)

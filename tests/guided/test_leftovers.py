@@ -29,6 +29,7 @@ def data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Provide a data directory in a document root, on a host where `kage protect` has run."""
     monkeypatch.setattr(system, "run", Mock())
     monkeypatch.setattr(doctor, "ROOT", tmp_path)
+    monkeypatch.setattr(doctor, "list_guarded_units", list)
     monkeypatch.setattr(doctor, "STATE_DIR", tmp_path / "state")
     (tmp_path / "state/hosts").mkdir(parents=True)
     (path := tmp_path / "my site/data").mkdir(parents=True)

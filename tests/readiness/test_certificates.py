@@ -53,7 +53,7 @@ async def test_certificate_is_reported_from_its_last_days_until_it_is_renewed(
 
 @on_loop
 async def test_certificate_of_application_degrades_health_only_if_it_is_named(tmp_path: Path) -> None:
-    for name in ("compared", "used", "found", "accepted"):
+    for name in ("compared", "used", "found", "accepted", "declared"):
         (tmp_path / name).write_bytes(pem(80, 10))
     (tmp_path / "roots").write_bytes(pem(900, -100) + pem(0, 900))
     (tmp_path / "settings").write_text("port = 443")
@@ -63,9 +63,11 @@ async def test_certificate_of_application_degrades_health_only_if_it_is_named(tm
     compare, uses = (tmp_path / "compared", tmp_path / "**"), (tmp_path / "used", tmp_path / "pipe")
     config, conditions = make_config(compare={"app": compare}, uses={"app": uses}), make_conditions()
     context = SimpleNamespace(me="a", config=replace(config, cluster=cluster), conditions=conditions)
-    await CertificateMonitor(context, lambda _: Scope([tmp_path / "accepted"])).check()
+    await CertificateMonitor(
+        context, lambda _: Scope([tmp_path / "accepted"]), lambda _: [tmp_path / "declared"]
+    ).check()
     health = {Path(item.subject).name: item.kind.lasting.health for item in conditions.active()}
-    assert health == {"compared": "degraded", "used": "degraded", "found": "healthy"}
+    assert health == {"compared": "degraded", "used": "degraded", "declared": "degraded", "found": "healthy"}
 
 
 @on_loop

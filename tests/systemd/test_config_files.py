@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -19,7 +20,6 @@ nodes = ["db-01", "db-02"]
 [hierarchy.shop.resource.app]
 kit = "systemd"
 unit = "shop.service"
-guard = true
 """
 # Each version changes the unit, the program and a conffile, and adds a conffile.
 INSTALL = """#!/bin/sh -e
@@ -59,20 +59,15 @@ def ready(box: SystemdContainer, options: str = "") -> tuple[int, str]:
     return int(code), " ".join(output.split())
 
 
-def check_discovered_differences_are_notes_until_compare_lists_them(cluster: Cluster) -> None:
+def check_declared_files_are_compared_by_default(cluster: Cluster) -> None:
     owner, standby = cluster.boxes.values()
+    wait_until(lambda: ready(owner)[0] == 0, TIMEOUT_S, "the standby is ready", 0.1)
     shell(owner, "sed -i s/127.0.0.1/0.0.0.0/ /etc/shop/shop.conf; echo PASSWORD=hunter2 >/etc/default/shop")
     shell(owner, "chown daemon:adm /etc/default/shop; chmod 640 /etc/default/shop")
     shell(standby, "sed -i 's/id = 1/id = 2/' /etc/shop/shop.conf; echo old >/etc/shop/conf.d/extra.conf")
-    wait_until(lambda: ready(owner)[0] == 0, TIMEOUT_S, "the standby is ready", 0.1)
-    _, output = ready(owner)
-    assert "note: /etc/default/shop exists only on the owner" in output
-    assert "note: /etc/shop/conf.d/extra.conf exists only on the standby" in output
-    assert "note: /etc/shop/shop.conf has other contents" in output
-    shell(owner, """sed '/^nodes/a compare = ["/etc/shop/**"]' /etc/kagemusha/cluster.toml >/tmp/new.toml""")
-    owner.run("kage", "config", "apply", "/tmp/new.toml")
     code, output = ready(owner)
     assert code == 1
+    assert "compare: the file /etc/default/shop" in output
     assert "compare: the file /etc/shop/shop.conf differs" in output
     assert "compare: the file /etc/shop/conf.d/extra.conf differs" in output
 
@@ -115,9 +110,22 @@ def check_package_is_upgraded_on_standby_first(cluster: Cluster) -> None:
     assert (code, output.startswith("shop owned by db-02 db-01 ready"), "note:" in output) == (0, True, False)
 
 
+def check_deleted_resource_names_the_removal_of_its_guard(cluster: Cluster) -> None:
+    first, second = cluster.boxes.values()
+    assert shell(first, "systemctl start shop; systemctl is-active shop || :") == "inactive"
+    shell(second, "sed '/^.hierarchy/,$d' /etc/kagemusha/cluster.toml >/tmp/new.toml")
+    second.run("kage", "stop", "shop", "--hierarchy")
+    output = " ".join(shell(second, "kage config apply /tmp/new.toml 2>&1").split())
+    assert "the start guard of shop.service stays on db-01, db-02" in output
+    (removal,) = re.findall("rm -f .*? daemon-reload", output)
+    assert removal in " ".join(shell(first, "kage doctor 2>&1 || :").split())
+    assert shell(first, f"{removal}; systemctl start shop; systemctl is-active shop") == "active"
+
+
 @pytest.mark.timeout(900)
 def test_files_are_discovered_copied_and_upgraded(cluster: Cluster) -> None:
     """Each step builds on the previous one, so separate tests could not run on different workers."""
-    check_discovered_differences_are_notes_until_compare_lists_them(cluster)
+    check_declared_files_are_compared_by_default(cluster)
     check_copy_keeps_accepted_setting_and_makes_standby_ready(cluster)
     check_package_is_upgraded_on_standby_first(cluster)
+    check_deleted_resource_names_the_removal_of_its_guard(cluster)

@@ -17,6 +17,7 @@ from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.api.reports import StatusReport
 from agent.cli.common.database_directories import find_uncreated_directories
+from agent.cli.common.derived_settings import describe_new_defaults
 from agent.config.model import Config
 from agent.core.model import Resource
 from agent.server.views.upgrade_plan import parse_release
@@ -86,6 +87,7 @@ def find_behaviour_changes(config: Config, actions: Iterable[RequiredAction]) ->
         f'would then kill a unit that stops slowly. See "One behaviour for every hierarchy" in '
         f"{page('CHANGELOG.md')}",
     )
+    yield from describe_new_defaults(config)
     yield from _finding(
         _of_kit(config, "mirror", lambda mirror: mirror.fast_resync),
         "fast_resync loses its effect, so {} will resync whole chunks if its bitmap is coarse. The package "

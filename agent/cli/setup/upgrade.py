@@ -10,6 +10,7 @@ from pathlib import Path
 from agent import version
 from agent.api.client import AgentClient
 from agent.api.reports import ConfigReport, StatusReport, UpgradeStep
+from agent.cli.common.derived_settings import DERIVING_RELEASE, list_keys_for_downgrade
 from agent.cli.common.upgrade_warnings import crossed_actions, find_behaviour_changes
 from agent.config.additions import RELEASED_VERSIONS, find_additions
 from agent.config.errors import ConfigError
@@ -36,7 +37,11 @@ def show_plan(options: Namespace) -> int:
     status, active = client.status(), client.config()
     package = str(options.package)
     refusal = explain_refusal(status, package)
-    warnings = [*_downgrade_warnings(active, package), *_upgrade_warnings(status, active, package)]
+    warnings = [
+        *_downgrade_warnings(active, package),
+        *_keys_to_add(status, active, package),
+        *_upgrade_warnings(status, active, package),
+    ]
     steps = list(upgrade_steps(status, package))
     if options.json:
         print_json(steps)
@@ -64,6 +69,18 @@ def _downgrade_warnings(active: ConfigReport, package: str) -> list[str]:
     ]
     advice = f"These settings can stop the agent or the service. See {page('docs/how-to/upgrade.md')}."
     return [*warnings, advice] if warnings else []
+
+
+def _keys_to_add(status: StatusReport, active: ConfigReport, package: str) -> list[str]:
+    """Return the defaults that the release of `package` lacks, if a node would be downgraded to it."""
+    newest = max(parse_release(node.version) for node in status.nodes)
+    if not () < package_release(package) < DERIVING_RELEASE <= newest:
+        return []
+    try:
+        config = parse(active.text, Path(active.source), kits(), None)
+    except ConfigError:  # The text may be masked.
+        return ["The keys to add before downgrading cannot be listed. Run this command as root."]
+    return [f"Add before downgrading: {key}" for key in list_keys_for_downgrade(config)]
 
 
 def _upgrade_warnings(status: StatusReport, active: ConfigReport, package: str) -> list[str]:

@@ -31,11 +31,13 @@ from agent.executor.actions import ActionRunner
 from agent.executor.checks.health_checks import HealthMonitor
 from agent.executor.checks.probe import build_probes
 from agent.executor.factory import KitFactory
+from agent.executor.starts.start_guards import describe_abandoned_guard, list_managed_units
 from agent.system.clock import boottime_ms
 from agent.system.text import one_line, shell_word
 from agent.terminal import exits
 from agent.terminal.output import print_error, print_json, print_line
 from recovery_kits.registry import kits
+from recovery_kits.systemd.guard import guard_files, may_start
 
 STATE = Path("/var/lib/kagemusha/state.db")  # Exists once an agent has run on this host.
 
@@ -70,6 +72,10 @@ def try_action(options: Namespace) -> int:
         print_json({"outcome": result.outcome.value, "detail": detail})
     else:
         print_line(f"{options.action}: {result.outcome.value}" + (f": {detail}" if detail else ""))
+    for unit in list_managed_units(config):
+        if (unit.tag, unit.node) == (tag, node) and guard_files(unit.name) and not may_start(unit.name):
+            problem, remedy = describe_abandoned_guard(unit.name, "this host")
+            print_error(f"warning: {problem}", remedy)
     if result.outcome is Outcome.CANCELLED:
         print_error(
             "the action was cancelled and may have been partly executed",

@@ -297,11 +297,21 @@ def _read_pool(
         )
     drafts = {
         tag: read_resource(
-            tag, resource, (*where, "resource", tag), nodes=pool_workers, kits=kits, problems=problems
+            tag,
+            _with_defaults(resource),
+            (*where, "resource", tag),
+            nodes=pool_workers,
+            kits=kits,
+            problems=problems,
         )
         for tag, resource in resources.items()
     }
     return PoolDraft(settings, HierarchyDraft(name, None, tuple(pool_workers), drafts))
+
+
+def _with_defaults(resource: Table) -> Table:
+    """Leave a unit without a start guard unless it asks for one, because it may run on every worker."""
+    return {"guard": False, **resource} if resource.get("kit") == "systemd" else resource
 
 
 def _check_port_conflicts(drafts: Iterable[PoolDraft], problems: Problems) -> None:

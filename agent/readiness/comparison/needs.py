@@ -142,9 +142,13 @@ class NeedsCollector:
         moving = [kit.storage().root for kit in self._kits().values() if isinstance(kit, ProvidesStorage)]
         return Scope(self._may_differ(HierarchyId(name)), moving)
 
+    def declared(self, name: HierarchyId) -> Sequence[Path]:
+        """Return the entries that the owner's units declared at the last check."""
+        return self._declared.get(name, ())
+
     def entries(self, name: HierarchyId) -> list[Path]:
-        """Return the entries of `compare`, and those that the owner's units declared at the last check."""
-        return list(dict.fromkeys([*self._files(name), *self._declared.get(name, ())]))
+        """Return the entries of `compare` and the declared ones."""
+        return list(dict.fromkeys([*self._files(name), *self.declared(name)]))
 
     def record_declared(self, name: HierarchyId, needs: OwnerNeeds) -> None:
         """Record the owner's declared entries on a standby, whose own units may declare others."""
@@ -272,7 +276,7 @@ class NeedsCollector:
             selinux,
             corrections=[],
             copies=copies,
-            declared=list(map(str, self._declared.get(hierarchy, ()))),
+            declared=list(map(str, self.declared(hierarchy))),
         )
 
     async def _renew_declared(self, name: HierarchyId) -> list[Finding]:

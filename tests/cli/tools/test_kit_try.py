@@ -6,12 +6,14 @@ from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import psutil
 import pytest
 
 from agent.cli.main import main
 from agent.cli.tools import kit_try
+from agent.core.enums import Outcome
 from agent.terminal import exits
 from tests.support.small_cluster import cluster_toml
 
@@ -84,3 +86,15 @@ def test_kit_try_includes_health_check(file: Path, capsys: pytest.CaptureFixture
         file.write_text(text.replace('id = "web"', f'id = "web"\nhealth-check.command = ["{program}"]'))
         assert main(["kit", "try", str(file), "web", "quick-check"]) == code
     assert "the health check of /bin/false failed" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+def test_kit_try_names_the_guard_that_it_leaves_closed(file, capsys, monkeypatch, is_open):
+    file.write_text(cluster_toml('kit = "systemd"\nunit = "web.service"\n', tag="web"))
+    monkeypatch.setattr(
+        kit_try, "_run", AsyncMock(return_value=Mock(outcome=Outcome.OK, detail="", output=""))
+    )
+    monkeypatch.setattr(kit_try, "guard_files", lambda _unit: [file])
+    monkeypatch.setattr(kit_try, "may_start", lambda _unit: is_open)
+    assert main(["kit", "try", str(file), "web", "remove"]) == exits.OK
+    assert ("zz-kagemusha-web.service.conf" in capsys.readouterr().err) != is_open

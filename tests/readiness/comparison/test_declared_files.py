@@ -1,0 +1,44 @@
+"""Tests that a standby is compared in the files that the owner's units declare, without the key `compare`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from unittest.mock import AsyncMock
+
+import pytest
+
+from agent.readiness.comparison import needs
+from agent.readiness.comparison.scope import Scope
+from tests.readiness.test_readiness import check_now, pair
+from tests.support.in_process_agent import PEER
+from tests.support.waiting import on_loop
+
+pytestmark = pytest.mark.slow
+
+
+@on_loop
+async def test_declared_files_count_like_those_in_compare(tmp_path: Path, monkeypatch) -> None:
+    (settings := tmp_path / "settings").mkdir()
+    (settings / "site.conf").write_text("deny all")
+    find = AsyncMock(return_value=[settings / "**"])
+    monkeypatch.setattr(needs, "find_declared", find)
+    async with pair(tmp_path) as (owner, standby):
+        (name,) = owner.node.context.machines
+        collector = owner.readiness.needs
+        monkeypatch.setattr(collector, "units", lambda _name: ["web.service"])
+        assert (await check_now(standby)).shortfalls == []
+
+        # Both agents see one filesystem, so the owner is told that it lacks the file.
+        monkeypatch.setattr(collector._facts, "tree_fingerprints", AsyncMock(return_value={}))
+        (shortfall,) = (await check_now(standby)).shortfalls
+        assert "site.conf" in shortfall.problem
+
+        with monkeypatch.context() as patch:
+            patch.setattr(standby.readiness.needs, "scope", lambda _name: Scope([settings / "site.conf"]))
+            assert (await check_now(standby)).shortfalls == []
+            find.side_effect = OSError("systemd does not respond")
+            assert "systemd does not respond" in (await check_now(standby)).why_not
+
+        # A standby of 0.7.0 would report every file of the directory as missing.
+        owner.node.state.peers[PEER].vocabulary = 7
+        assert (await collector._renew_declared(name), collector.trees(name)) == ([], [])
