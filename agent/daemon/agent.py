@@ -77,6 +77,7 @@ from agent.moves.stop_obstacles import StopObstacles
 from agent.notify.conditions import Conditions
 from agent.notify.notifier import Notifier
 from agent.readiness.checker import Readiness
+from agent.readiness.jobs.finder import JobFinder
 from agent.readiness.store_check import StoreCheck
 from agent.runtime import downtime
 from agent.runtime.boot import report_end_of_boot
@@ -250,6 +251,7 @@ class Agent:
         self.store_check = StoreCheck(me, state_dir, self.conditions)
         self.operations = self._make_operations(runtime_dir)
         self.readiness = self._make_readiness()
+        self._search_for_jobs()
         self._make_move_checks()
         self.context = self._make_context()
         self._kits.share_timer = TimerStamps(self.context).share
@@ -362,6 +364,13 @@ class Agent:
             progress=self._record_progress,
             conditions=self.conditions,
         )
+
+    def _search_for_jobs(self) -> None:
+        """Have the readiness check search the jobs of the owner and of the standbys."""
+        finder = JobFinder(self._kits.run, self.readiness.application_files.packages)
+        hazards = self.readiness.needs.hazards
+        for searches in (hazards.on_owner, hazards.on_standby):
+            searches.append(lambda name: finder.find_hazards(self.config, self.me, name))
 
     def _make_readiness(self) -> Readiness:
         return Readiness(

@@ -1,120 +1,142 @@
-"""Finds this host's cron jobs and timers that belong to a service, but that the cluster does not manage.
+"""Reports this host's unguarded jobs for the commands that run beside the agent. The functions block.
 
-A job belongs to a service if it runs as one of the service's users, or if its command or a script that it
-calls names one of the service's directories. The result is only advice, so an unreadable source is skipped.
+A job that names a hierarchy's data is a problem. A job that only runs as one of the service's users, or names
+its code, gets a note, because that is no proof that the job belongs to the service.
 
-Invariant: a note names a job's file or timer, and never its command, which may contain a secret.
+Invariant: a finding or a note names a job's file or timer, and never its command, which may contain a secret.
 """
 
 from __future__ import annotations
 
 import asyncio
 import pwd
-import re
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import NamedTuple
 
 from agent.api.requests.hosts import HostError
 from agent.config.model import Config
-from agent.core.ids import NodeId
+from agent.core.ids import HierarchyId, NodeId
 from agent.core.text.phrases import message
 from agent.guided.hosts import system
 from agent.readiness.comparison.links import find_named_paths
-from agent.readiness.comparison.scope import TREE, Scope, is_leftover
+from agent.readiness.comparison.scope import TREE, Scope
 from agent.readiness.comparison.usage import CONTENT, code_directory
-from agent.system.blocking import BlockingRunner
-from agent.system.files import user_paths
+from agent.readiness.jobs.finder import DISK_TIMEOUT_S, MAX_JOBS, JobFinder, describe_subject, name_job
+from agent.readiness.jobs.trace import Subject
+from agent.system.blocking import DiskRunner
 from agent.system.manual import page
 from agent.system.processes import procfs
 from agent.system.systemd.unit_properties import Properties, parse_units, show_arguments, split_list
-from agent.system.text import is_nameable
 from agent.terminal.sentences import Sentence
+from recovery_kits.contract import Finding
 
-ROOT = Path("/")
-MAX_FILE_BYTES = 65_536
-MAX_NAMED = 20
 MAX_OWNED_ENTRIES = 1_000
-SEARCH_TIMEOUT_S = 10.0
-_CRON_FILES = ("etc/crontab", "etc/cron.*/[!.]*", "var/spool/cron/*", "var/spool/cron/crontabs/*")
-_CRON_LINE = re.compile(r"(?m)^[ \t]*(?:@\w+|[\d*]\S*(?:[ \t]+\S+){4})[ \t]+((\S+).*)")
-_CRON_VARIABLE = re.compile(r"(?m)^[ \t]*(\w+)[ \t]*=[ \t]*(.*)")
-_GUARD = re.compile(r"\bkage\b[^;&|\n]*\sis-active\b|\bmountpoint( +-\S+)* +[\"'$/]")
-_ACTIVE_TARGET = "kagemusha-active@"
-_JOB_PROPERTIES = ("TriggeredBy", "User", "WorkingDirectory", "ExecStart", "ExecCondition", "ExecStartPre")
-_TIES = ("PartOf", "BindsTo", "Requisite")
 _SHARED_USERS = frozenset({"", "root", "0", "nobody", "daemon"})  # Their jobs belong to no one service.
 _APPLICATION_TREES = (*CONTENT, "/opt/")
 
 
-class _Job(NamedTuple):
-    name: str
-    user: str
-    commands: str
+def find_job_problems(config: Config, node: NodeId) -> Iterator[Finding]:
+    """Yield the problems that the readiness check reports for the jobs of this host, which is `node`."""
+    for name in _list_movable(config, node):
+        try:
+            hazards = asyncio.run(JobFinder(system.run_async).find_hazards(config, node, name))
+        except (HostError, OSError) as error:
+            problem = f"the jobs of {node} cannot be checked: {error}"
+            yield Finding(problem, "run this command as root, and check for a hung disk", note=True)
+            return
+        yield from (replace(finding, problem=f"{name}: {finding.problem}") for _, finding in hazards)
 
 
-def describe_service_jobs(
-    name: str, units: Collection[str], *, data: Sequence[str], entries: Iterable[Path]
-) -> list[str]:
-    """Return a note about the jobs of the hierarchy `name`, if there are any. Performs blocking disk I/O.
-
-    `data` are its replicated directories, and `entries` are those of its keys `compare` and `uses`.
-    """
-    properties = _show_units(("User", "WorkingDirectory", "StateDirectory"), units)
-    paths = [*data, *_find_directories(properties, list(entries), data)]
-    users = {*(unit["User"] for unit in properties), *_find_users(units, data)}
-    if data:
-        return describe_jobs(paths, users, units)
-    if not (names := _name_jobs(paths, users, units)):
-        return []
-    manual = page("docs/how-to/run-jobs.md")
-    return [Sentence(message("note-jobs-without-data", names=names, name=name, page=manual))]
-
-
-def describe_jobs(paths: Sequence[str], users: Collection[str], protected: Collection[str]) -> list[str]:
-    """Return a note about the jobs that name one of `paths` or run as one of `users`, if there are any.
-
-    The first path is a mount point, and `protected` are the units that the cluster manages.
-    """
-    names = _name_jobs(paths, users, protected)
-    return [Sentence(message("note-jobs", names=names, place=paths[0]))] if names else []
+def find_job_changes(config: Config, node: NodeId) -> Iterator[Finding]:
+    """Yield the jobs of this host that an upgrade to 0.8.0 turns into problems, and the unexamined nodes."""
+    for finding in find_job_problems(config, node):
+        yield (
+            finding
+            if finding.note
+            else replace(finding, problem=f"{finding.problem}, so a standby will be `not ready`")
+        )
+    others = {
+        other
+        for spec in config.cluster.hierarchies
+        for other in spec.nodes
+        if other != node and len(spec.nodes) > 1 and describe_subject(config, spec.name, other).directories
+    }
+    if others:
+        yield Finding(
+            f"an unguarded job that names a hierarchy's data will be a problem, and only the jobs of {node} "
+            "have been examined",
+            f"also run this command on {', '.join(sorted(others))}",
+            note=True,
+        )
 
 
 def describe_configured_jobs(config: Config, node: NodeId) -> Iterator[str]:
-    """Yield a note for each hierarchy with a standby that has unmanaged jobs on this node."""
-    runner = BlockingRunner("the disk", timeout_s=SEARCH_TIMEOUT_S)
-    for spec in config.cluster.hierarchies:
-        if node not in spec.nodes or len(spec.nodes) < 2:
-            continue
-        setups = [config.resources[resource.tag] for resource in spec.resources]
-        units = [unit for setup in setups if (unit := getattr(setup.parameters[node], "unit", None))]
-        mounts = [setup.parameters[node] for setup in setups if setup.kit == "filesystem"]
-        # The bind mounts come last, and the operator knows the data by their paths.
-        data = [str(mount.mount_point) for mount in reversed(mounts)]
-        entries = [*config.compare.get(spec.name, ()), *config.uses.get(spec.name, ())]
-        search = partial(describe_service_jobs, spec.name, units, data=data, entries=entries)
-        try:
-            yield from (f"{spec.name}: {note}" for note in asyncio.run(runner.run(search)))
-        except TimeoutError:
-            yield f"the search for the jobs of {spec.name} has timed out; check for a hung disk."
-            return
+    """Yield the note of `describe_related_jobs` for each hierarchy that can move to or from this node."""
+    for name in _list_movable(config, node):
+        entries = [*config.compare.get(name, ()), *config.uses.get(name, ())]
+        notes = describe_related_jobs(
+            describe_subject(config, name, node), entries, config.may_differ.get(name, ())
+        )
+        yield from (f"{name}: {note}" for note in notes)
 
 
-def _name_jobs(paths: Sequence[str], users: Collection[str], protected: Collection[str]) -> str:
-    """Return the list of the unguarded jobs that name one of `paths` or run as one of `users`, or ""."""
-    patterns = [re.compile(rf"(?<![\w/.-]){re.escape(path)}(?![\w.-])") for path in paths]
+def describe_related_jobs(subject: Subject, entries: Sequence[Path], accepted: Sequence[Path]) -> list[str]:
+    """Return a note about the unguarded jobs of a service's users or code that name none of its data.
 
-    def belongs(job: _Job) -> bool:
-        files = (_read(Path(word)) for word in set(re.findall(r"(?<![\w/.-])/[\w/.+-]+", job.commands)))
-        text = "\n".join([job.commands, *(_strip_comments(file) for file in files if file.startswith("#!"))])
-        is_own_user = job.user in users and job.user not in _SHARED_USERS
-        return not _GUARD.search(text) and (is_own_user or any(pattern.search(text) for pattern in patterns))
+    `entries` are those of the hierarchy's keys `compare` and `uses`.
+    """
+    data = [*subject.directories, *subject.mount_points]
 
-    names = list(dict.fromkeys(job.name for job in (*_cron_jobs(), *_timer_jobs(protected)) if belongs(job)))
-    return ", ".join(names[:MAX_NAMED]) + (" and more" if len(names) > MAX_NAMED else "")
+    async def find_names() -> list[str]:
+        signs = partial(_find_signs, subject.units, entries, data)
+        directories, users = await DiskRunner(DISK_TIMEOUT_S).run(signs)
+        traces = await JobFinder(system.run_async).trace_all(
+            replace(subject, directories=[*data, *directories])
+        )
+        return [
+            name_job(job)
+            for job, trace in traces
+            if (trace.mentions or (job.user in users and not trace.guards))
+            and not any(mention.directory in data for mention in trace.mentions)
+            and not Scope(accepted).accepts(job.file)
+        ]
+
+    names = list[str]()
+    with suppress(HostError, OSError):  # The note is only advice.
+        names = asyncio.run(find_names())
+    text = message("note-related-jobs", names=names[:MAX_JOBS], page=page("docs/how-to/run-jobs.md"))
+    return [Sentence(text)] if names else []
+
+
+def describe_guarded_jobs(subject: Subject) -> list[str]:
+    """Return a note about this host's jobs whose guard will always fail once the hierarchy is deleted."""
+    traces = []
+    with suppress(HostError, OSError):  # The note is only advice.
+        traces = asyncio.run(JobFinder(system.run_async).trace_all(replace(subject, units=())))
+    names = [name_job(job) for job, trace in traces if trace.guards]
+    return (
+        [Sentence(message("note-guarded-jobs", names=names[:MAX_JOBS], name=subject.name))] if names else []
+    )
+
+
+def _list_movable(config: Config, node: NodeId) -> list[HierarchyId]:
+    return [spec.name for spec in config.cluster.hierarchies if node in spec.nodes and len(spec.nodes) > 1]
+
+
+def _find_signs(
+    units: Collection[str], entries: Sequence[Path], data: Sequence[str]
+) -> tuple[list[str], set[str]]:
+    """Return the directories and the users of a service."""
+    properties: Sequence[Properties] = []
+    with suppress(HostError):  # The host may have no systemd.
+        arguments = show_arguments(("User", "WorkingDirectory", "StateDirectory"), *units)
+        properties = parse_units(system.systemctl(*arguments)) if units else []
+    users = {*(unit["User"] for unit in properties), *_find_users(units, data)}
+    return _find_directories(properties, entries, data), users - _SHARED_USERS
 
 
 def _find_directories(units: Sequence[Properties], entries: Sequence[Path], data: Sequence[str]) -> list[str]:
@@ -145,59 +167,3 @@ def _find_users(units: Collection[str], data: Sequence[str]) -> Iterator[str]:
     for uid in uids:
         with suppress(KeyError):  # A user without an account has no jobs.
             yield pwd.getpwuid(uid).pw_name
-
-
-def _cron_jobs() -> Iterator[_Job]:
-    """Yield each line of cron's tables, and each of its periodic scripts."""
-    for path in sorted(path for pattern in _CRON_FILES for path in ROOT.glob(pattern)):
-        if is_leftover(path.name) or not is_nameable(str(path)):
-            continue
-        text = _strip_comments(_read(path))
-        is_personal = path.is_relative_to(ROOT / "var")
-        if not (is_personal or path.name == "crontab" or path.parent.name == "cron.d"):
-            yield _Job(str(path), "root", text)
-            continue
-        variables = _CRON_VARIABLE.findall(text)
-        for command, first_word in _CRON_LINE.findall(text):
-            values = [value for key, value in variables if re.search(rf"\$\{{?{key}\b", command)]
-            yield _Job(str(path), path.name if is_personal else first_word, "\n".join([command, *values]))
-
-
-def _timer_jobs(protected: Collection[str]) -> Iterator[_Job]:
-    """Yield the job of each active timer that neither is `protected` nor stops with a protected unit."""
-
-    def is_tied(unit: Properties, keys: Iterable[str]) -> bool:
-        others = (other for key in keys for other in split_list(unit[key]))
-        return any(other in protected or other.startswith(_ACTIVE_TARGET) for other in others)
-
-    timers = {
-        timer["Id"]: timer["Triggers"]
-        for timer in _show_units(("Id", "ActiveState", "Triggers", *_TIES), ["*.timer"])
-        if timer["ActiveState"] == "active" and timer["Id"] not in protected and not is_tied(timer, _TIES)
-    }
-    services = sorted({service for triggers in timers.values() for service in split_list(triggers)})
-    for unit in _show_units((*_JOB_PROPERTIES, "Requisite"), services):
-        if is_tied(unit, ["Requisite"]):
-            continue
-        commands = "\n".join(unit[key] for key in _JOB_PROPERTIES[2:])
-        yield from (
-            _Job(name, unit["User"], commands) for name in split_list(unit["TriggeredBy"]) if name in timers
-        )
-
-
-def _show_units(keys: Iterable[str], units: Collection[str]) -> Sequence[Properties]:
-    try:
-        return parse_units(system.systemctl(*show_arguments(keys, *units))) if units else []
-    except HostError:  # The host may have no systemd.
-        return []
-
-
-def _strip_comments(text: str) -> str:
-    return re.sub(r"(?m)^[ \t]*#.*", "", text)
-
-
-def _read(path: Path) -> str:
-    with suppress(OSError):
-        if not path.is_relative_to("/proc") and path.is_file():
-            return user_paths.read_text(path, MAX_FILE_BYTES)
-    return ""

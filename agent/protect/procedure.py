@@ -211,6 +211,7 @@ class Procedure:
                 usages = {path: measure(Path(path)) for path in self._data}
                 self._storage.require_usable_disk(sum(usage.size for usage in usages.values()))
                 self._findings += preflight.require_movable_data(application, usages, reports)
+                self._findings += jobs.require_guarded_jobs(cluster, application, self._all_nodes)
         text = self._storage.tables if self._storage and not self._storage.is_configured else ""
         text += self._unit_tables() + address_tables
         cluster.validate(
@@ -431,7 +432,7 @@ class Procedure:
         entries = [*application.compare, *application.uses, *table.get("compare", ()), *table.get("uses", ())]
         data = [*map(Path, self._data), *advice.list_mount_points(self._cluster, self._name)]
         notes = advice.describe_data_packages(data, entries)
-        notes += jobs.describe_unmanaged_jobs(self._cluster, application)
+        notes += jobs.describe_other_jobs(self._cluster, application)
         if data or application.units:
             served = advice.list_served(application.unit_names, self._cluster.observer.files())
             notes += self._proposals.describe([*entries, *served])

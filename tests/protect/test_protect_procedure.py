@@ -34,6 +34,7 @@ from agent.protect.data import abandonment, database, growth, migration, storage
 from agent.protect.inspection import advice, application, discovery, jobs, preflight, trial
 from agent.protect.standbys import compared, reobservation
 from agent.protect.standbys.preparation import Preparation
+from agent.readiness.jobs import schedules
 from agent.terminal import exits
 from recovery_kits.contract import Check
 from recovery_kits.systemd import guard
@@ -66,6 +67,8 @@ class Agents:
     """The responses of the agents of a and b, as a client on a receives them."""
 
     def __init__(self, site):
+        self.versions_by_node = {}
+        self.standby_jobs = []
         self._site = site
         self.text, self.owner, self.maintenance, self.records = CONFIG, "a", None, {}
         self.standings = {"a": "self", "b": "alive"}
@@ -100,7 +103,12 @@ class Agents:
             for name, table in self.hierarchies.items()
         ]
         nodes = [
-            SimpleNamespace(name=name, standing=standing, witness=name in self.witnesses)
+            SimpleNamespace(
+                name=name,
+                standing=standing,
+                witness=name in self.witnesses,
+                version=self.versions_by_node.get(name, "0.8.0"),
+            )
             for name, standing in self.standings.items()
         ]
         return SimpleNamespace(
@@ -169,6 +177,7 @@ class Agents:
             places={path: f"{path}.kept" for path in request.directories},
             sizes=dict.fromkeys(request.directories, DataSize(size_bytes=self.standby_bytes)),
             has_unfinished_move=self.standby_has_move,
+            jobs=self.standby_jobs,
         )
 
     def maintain(self, _name, *, for_ms, why=""):
@@ -382,7 +391,7 @@ class Site:
             (advice, "describe_data_packages"),
             (advice.CodeProposals, "describe"),
             (discovery, "compare_entries data_entries"),
-            (jobs, "describe_service_jobs"),
+            (jobs, "describe_related_jobs"),
             (mirror_setup, "list_free_disks needs_mdadm_change"),
             (Outage, "_arrange_repetition"),
             (Preparation, "plan_steps"),
@@ -391,6 +400,7 @@ class Site:
         ):
             for name in names.split():
                 patch(owner, name, lambda *_, **__: [])
+        patch(schedules, "ROOT", self.folder)
         patch(guard, "install_guard", install_guard)
         patch(guard, "remove_guard", remove_guard)
         patch(guard, "guard_files", lambda unit: [unit] * (unit in self.guards))

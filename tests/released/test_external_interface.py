@@ -40,6 +40,8 @@ DELETED_MESSAGES = {
     "hint-upgrade",
     "mistake-needs-upgrade",
     "mistake-older-node",
+    "note-jobs",
+    "note-jobs-without-data",
     "note-prepare-old",
 }
 

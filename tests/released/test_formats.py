@@ -36,6 +36,7 @@ from tests.released.schema import schema
 # The JSON fields that were added to the topics of the previous release, which ignores them.
 ADDED_FIELDS = {
     "diagnoses": {"reason", "output"},
+    "host": {"jobs"},
     "pool-report": {"output"},
     "pool-show": {"output"},
     "resource-activity": {"output"},

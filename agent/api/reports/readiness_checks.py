@@ -51,6 +51,7 @@ class CheckId(StrEnum):
     SELINUX_DIFFERS = "selinux-differs"
     CERTIFICATE = "certificate"
     DATA_STAYS_BEHIND = "data-stays-behind"
+    UNGUARDED_JOB = "unguarded-job"
     INCONCLUSIVE = "inconclusive"
     STOP_OBSTACLE = "stop-obstacle"
     SHARED_CERTIFICATE = "shared-certificate"
@@ -89,9 +90,7 @@ class Effect(NamedTuple):
     is_last_choice: bool = False  # If no standby is ready, a switchover chooses this one nevertheless.
     is_passing: bool = False  # The problem may end by itself, so `kage protect` waits.
     is_prominent: bool = False  # The note precedes the others.
-    is_hazard: bool = (
-        False  # The standby can start the service, but its data is at risk.
-    )
+    is_hazard: bool = False  # The standby can start the service, but its data is at risk.
 
 
 _PROBLEM = Effect()
@@ -186,6 +185,9 @@ CHECKS: dict[CheckId, Row] = {
     CheckId.CERTIFICATE: Row("A certificate in `compare` expires within 14 days on the standby.", _PROBLEM),
     CheckId.DATA_STAYS_BEHIND: Row(
         "A filesystem, a unit's state or a container's volume would not follow the service.", _HAZARD
+    ),
+    CheckId.UNGUARDED_JOB: Row(
+        "A cron job or a timer of the owner or the standby names the data, and has no guard.", _HAZARD
     ),
     CheckId.INCONCLUSIVE: Row(
         "A check gave no result, so the standby is `unknown`.", Effect(alarm=Alarm.NONE, is_passing=True)

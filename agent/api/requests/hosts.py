@@ -51,6 +51,14 @@ class Measure(Request, frozen=True, kw_only=True, tag="measure"):
     """A request to determine the size of the directories."""
 
 
+class FindJobs(Request, frozen=True, kw_only=True, tag="find-jobs"):
+    """A request to list the unguarded jobs that name one of the directories."""
+
+    mount_points: list[AbsolutePath]  # The hierarchy's future mounts, beginning with that of the mirror.
+    managed: list[str] = []  # The units that will run only on the active node.
+    accepted: list[AbsolutePath] = []  # The entries of `may_differ`.
+
+
 class ListSockets(Request, frozen=True, kw_only=True, tag="list-sockets"):
     """A request to determine where the units listen."""
 
@@ -154,6 +162,7 @@ HostRequest = (
     GuidedRequest
     | Inspect
     | Measure
+    | FindJobs
     | ListSockets
     | ListDisks
     | Survey
@@ -219,6 +228,18 @@ class DataSize(msgspec.Struct, kw_only=True):
     is_complete: bool = True  # After a timeout, the other fields are lower bounds.
 
 
+class UnguardedJob(msgspec.Struct, frozen=True, kw_only=True):
+    """A cron job or a timer that would use a hierarchy's data on a standby."""
+
+    name: str  # A timer, a script, or FILE:LINE.
+    kind: str  # "cron" | "anacron" | "script" | "program" (a script that no shell runs) | "timer"
+    file: str  # The entry of `may_differ` that accepts the job.
+    directories: list[str]
+    guard: str  # The shell commands or the unit setting that skip the job on a standby.
+    guarded_line: str = ""  # A table's whole line with the guard. It may contain a secret.
+    service: str = ""  # The unit that a timer starts.
+
+
 class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     """The response to a request."""
 
@@ -228,6 +249,7 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     units: dict[str, UnitState] = {}
     disk: DiskState | None = None
     sizes: dict[str, DataSize] = {}  # The result of `Measure`, by directory.
+    jobs: list[UnguardedJob] = []  # The result of `FindJobs`.
     coverage: Coverage | None = None  # The result of `ListSockets`.
     free_disks: list[DiskState] = []  # The result of `ListDisks` and `Survey`.
     unit_names: list[str] = []  # The applications' services, for `Survey`.

@@ -22,7 +22,7 @@ from agent.core.ids import NodeId
 from agent.doctor import client_interface
 from agent.doctor.checks import ACCOUNT, FIREWALL, DoctorCheck, run_checks, uses_aws
 from agent.doctor.contract import DoctorOutcome, DoctorVerdict
-from agent.guided.jobs import describe_configured_jobs
+from agent.guided.jobs import describe_configured_jobs, find_job_problems
 from agent.protect.data.resync_estimate import describe_coarse_bitmaps, describe_full_resync
 from agent.system.text import one_line
 from agent.terminal import exits
@@ -64,6 +64,7 @@ def show_doctor(options: Namespace, extend: Callable[[Config, DoctorReport], Non
             for check, find in (("trusted-proxies", find_proxy_warnings), ("upgrade", find_upgrade_warnings))
             for finding in find(config, options.socket)
         ]
+        report.rows.extend(_warning_row("jobs", finding) for finding in find_job_problems(config, node))
         if any(setup.kit == "mirror" for setup in config.resources.values()):
             report.notes.extend(describe_coarse_bitmaps(options.socket))
         if extend:

@@ -16,6 +16,7 @@ from agent.api.reports.operation_record import move_journal_path
 from agent.api.requests.hosts import (
     ConfirmPlan,
     Delegate,
+    FindJobs,
     HostError,
     HostReport,
     HostRequest,
@@ -33,6 +34,8 @@ from agent.api.requests.hosts import (
 )
 from agent.guided.hosts import data_size, directories, guided_runs, mirror_setup, removal, system
 from agent.guided.hosts.record import load_record, save_record
+from agent.readiness.jobs.finder import JobFinder
+from agent.readiness.jobs.trace import Subject
 from agent.system.devices import list_devices
 from recovery_kits.systemd import guard
 from recovery_kits.systemd.listening import inspect_coverage
@@ -56,6 +59,8 @@ def _dispatch(request: HostRequest, state_dir: Path) -> HostReport:
             return _inspect(request, state_dir)
         case ListDisks() | Survey() | Measure() | ListSockets():
             return _survey(request)
+        case FindJobs():
+            return _find_jobs(request)
         case PrepareMirror():
             _prepare_mirror(request, state_dir)
         case Prepare():
@@ -94,6 +99,17 @@ def _survey(request: ListDisks | Survey | Measure | ListSockets) -> HostReport:
         running_units=system.list_running_services(),
         devices=list_devices(),
     )
+
+
+def _find_jobs(request: FindJobs) -> HostReport:
+    subject = Subject(
+        name=request.hierarchy,
+        directories=request.directories,
+        mount_points=request.mount_points,
+        units=request.managed,
+    )
+    search = JobFinder(system.run_async).find_unguarded(subject, list(map(Path, request.accepted)))
+    return HostReport(jobs=asyncio.run(search))
 
 
 def _inspect(request: Inspect, state_dir: Path) -> HostReport:

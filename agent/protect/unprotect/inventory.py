@@ -13,11 +13,13 @@ from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.text.phrases import message
 from agent.executor.starts.restore_gate import WORK_DIRECTORY
 from agent.guided.hosts.tree_copy import scan
+from agent.guided.jobs import describe_guarded_jobs
 from agent.guided.steps import StepError
 from agent.protect.clients.exports import SERVER_UNIT, read_host_exports
 from agent.protect.data.migration import STAGING_DIRECTORY
 from agent.protect.unprotect import boot, moved_database
 from agent.protect.unprotect.records import Directory, Handover, Receipt
+from agent.readiness.jobs.finder import describe_subject
 from agent.system.manual import page
 from agent.terminal.sentences import Sentence
 from recovery_kits.filesystem.kit import PROBE_FILE
@@ -180,6 +182,7 @@ class Inventory:
             yield Sentence(message("note-routes-kept", tag=tag, node=self._me))
         for kit, text in _DROPPED.items():
             yield from (text.format(tag=tag, node=self._me) for tag in self.select(kit) if text)
+        yield from describe_guarded_jobs(describe_subject(self._config, self._spec.name, self._me))
         for tag in self.select("mirror"):
             replicas = self._config.resources[tag].parameters.items()
             disks = [message("step-disk", disk=str(mirror.disk), node=node) for node, mirror in replicas]
