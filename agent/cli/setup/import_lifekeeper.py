@@ -2,7 +2,8 @@
 
 Invariants:
 - The only errors that `kage check` reports in the result are the values marked "fill in".
-- A LifeKeeper object that has no equivalent in Kagemusha appears as a comment that gives the reason.
+- A value that the input does not show is marked "fill in". A guessed kit or order causes a warning instead.
+- A LifeKeeper object or setting that is not translated appears as a comment.
 - A line, node or dependency that is not imported causes a warning, which is also a comment in the result.
 """
 
@@ -17,6 +18,7 @@ from dataclasses import dataclass, replace
 from graphlib import CycleError, TopologicalSorter
 from io import TextIOWrapper
 from ipaddress import ip_address
+from math import inf
 from pathlib import Path
 
 from agent.cli.setup import lcdstatus
@@ -32,7 +34,8 @@ FILL_IN = '""  # fill in: '
 DISK_TYPES = {"device", "disk", "scsidisk", "partition", "terminator"}
 HEADER_TEMPLATE = """\
 # Generated from the output of `lcdstatus` on {here}. {what_next}
-# lcdstatus does not report check intervals, policies or quorum settings, so they were not imported.
+# lcdstatus does not report a cluster name, switchback, check intervals, policies or quorum settings, so they
+# were not imported. The tables [cluster] and [arbiter] are proposals.
 
 [cluster]
 name = {name}
@@ -105,13 +108,26 @@ def translate(status: LifekeeperStatus) -> str:
 
 
 def find_warnings(status: LifekeeperStatus) -> list[str]:
-    """Return one sentence for each line, dependency, node and priority that the result does not reflect."""
+    """Return one sentence for each line, dependency, node and priority that is guessed or not imported."""
     warnings = status.warnings + [
         f"{resource.tag} depends on {tag}, which the input does not list, so the dependency was not imported"
         for resource in status.resources.values()
         for tag in dict.fromkeys(resource.depends_on)
         if tag not in status.resources
     ]
+    if not status.has_types:
+        warnings.append(
+            "the short format shows no resource types, so each `kit` is guessed from a tag and an ID. Check "
+            "them, or import the output of `lcdstatus` without options."
+        )
+    if filesystems := [resource.tag for resource in status.resources.values() if resource.type == "filesys"]:
+        warnings.append(
+            f"the mount options of {', '.join(filesystems)} were not imported. Set `options` to those that "
+            "`findmnt` shows on the active node."
+        )
+    priorities = [path.priority for path in status.paths if path.type == "TCP"]
+    if None in priorities and len(priorities) >= len(status.hosts):
+        warnings.append("the input does not show the priority of every comm path. Check each `priority`.")
     for group in _group_into_hierarchies(status.resources):
         if not (protected := [resource for resource in group if resource.type not in DISK_TYPES]):
             continue
@@ -122,6 +138,12 @@ def find_warnings(status: LifekeeperStatus) -> list[str]:
                 "shows no priority there. Add each standby to `nodes`, or import the output of `lcdstatus` "
                 "without options."
             )
+        warnings += [
+            f"{resource.tag} does not depend on exactly one IP resource, so it may manage an Elastic IP. "
+            "If it does, replace its `route` resource with an `elastic-ip` resource."
+            for resource in protected
+            if resource.type == "ec2" and not _routed_address(_protected_children(resource, group))
+        ]
         for resource in protected[1:]:
             hosts = [host for host in _hosts_by_priority(resource) if host in order]
             if hosts != [host for host in order if host in hosts]:
@@ -134,6 +156,24 @@ def find_warnings(status: LifekeeperStatus) -> list[str]:
 
 def _hosts_by_priority(resource: LifekeeperResource) -> list[str]:
     return sorted(resource.priorities, key=lambda host: resource.priorities[host])
+
+
+def _protected_children(
+    resource: LifekeeperResource, group: list[LifekeeperResource]
+) -> list[LifekeeperResource]:
+    """Return the dependencies of a resource, with each omitted disk replaced by its own dependencies."""
+    members = {member.tag: member for member in group}
+    tags = list(resource.depends_on)
+    for tag in tags:  # The list grows during the iteration.
+        if members[tag].type in DISK_TYPES:
+            tags += [other for other in members[tag].depends_on if other not in tags]
+    return [members[tag] for tag in tags if members[tag].type not in DISK_TYPES]
+
+
+def _routed_address(children: Iterable[LifekeeperResource]) -> str:
+    """Return the address of the only IP resource among the dependencies of an EC2 resource, or ""."""
+    addresses = [lcdstatus.address(child.id) for child in children if child.type == "ip"]
+    return addresses[0] if len(addresses) == 1 else ""
 
 
 class _NameMapper:
@@ -195,10 +235,10 @@ def _comm_paths(status: LifekeeperStatus, nodes: Mapping[str, str]) -> Iterator[
     """Yield the TOML lines of the comm paths.
 
     There is one comm path for each address of the host that ran `lcdstatus`, which also contains the peer
-    addresses reached from that address.
+    addresses reached from that address. The paths are numbered in the order of their priorities.
     """
     paths: list[tuple[str, dict[str, str]]] = []
-    for path in status.paths:
+    for path in sorted(status.paths, key=lambda path: inf if path.priority is None else path.priority):
         if path.type != "TCP":
             description = f"the comm path via {one_line(path.local_address)} to {one_line(path.peer)}"
             yield from ("", f"# Omitted: {description}. Kagemusha sends heartbeats only over IP networks.")
@@ -257,14 +297,14 @@ def _hierarchy(
         f"[hierarchy.{_key(name)}]",
         f"nodes = [{', '.join(map(_quoted, runs_on))}]  # highest priority first",
     )
-    if status.shutdown_strategy and status.shutdown_strategy != "switchover":
+    if status.switches_over_on_shutdown is None:
+        yield '# The input shows no shutdown strategy. A shutdown switches over, unless on_shutdown = "stop".'
+    elif not status.switches_over_on_shutdown:
         yield 'on_shutdown = "stop"  # LifeKeeper\'s shutdown strategy was not to switch over'
-    tags = {resource.tag: resource for resource in protected}
     for resource in protected:
-        children = [tags[tag] for tag in resource.depends_on if tag in tags]
+        children = _protected_children(resource, group)
         yield from ("", f"[hierarchy.{_key(name)}.resource.{_key(names.name_for(resource.tag))}]")
-        if names.name_for(resource.tag) != resource.tag:
-            yield f"# LifeKeeper's tag: {one_line(resource.tag)}"
+        yield from _origin_comments(status, resource, names)
         yield from TRANSLATORS.get(resource.type, _generic)(
             _ResourceContext(resource, children, runs_on, names)
         )
@@ -274,14 +314,25 @@ def _hierarchy(
             yield f"depends_on = [{', '.join(_quoted(names.name_for(child.tag)) for child in children)}]"
 
 
+def _origin_comments(
+    status: LifekeeperStatus, resource: LifekeeperResource, names: _NameMapper
+) -> Iterator[str]:
+    """Yield the comments with which the operator can compare a resource table with its original."""
+    if names.name_for(resource.tag) != resource.tag:
+        yield f"# LifeKeeper's tag: {one_line(resource.tag)}"
+    if resource.info:
+        yield f"# LifeKeeper's settings on {one_line(status.local_host)}: {one_line(resource.info)}"
+    if not status.has_types:
+        yield "# The kit is guessed from the tag and the ID."
+
+
 def _ip(context: _ResourceContext) -> Iterator[str]:
-    address = lcdstatus.address(context.resource.id)
     yield 'kit = "ip"'
-    yield (
-        f"address = {_quoted_host_prefix(address)}"
-        if address
-        else f"address = {FILL_IN}the virtual IP address with prefix length, such as 10.1.0.10/32"
-    )
+    if interface := lcdstatus.read_interface(context.resource):
+        yield f"address = {_quoted(interface)}"
+    else:
+        address = lcdstatus.address(context.resource.id) or "ADDRESS"
+        yield f"address = {FILL_IN}{address}/LENGTH, with the prefix length of LifeKeeper's netmask"
     yield f"device = {FILL_IN}the network device, such as eth0"
 
 
@@ -300,6 +351,7 @@ def _mirror(context: _ResourceContext) -> Iterator[str]:
     yield (
         "# A LifeKeeper mirror cannot be reused in place. Create a new mirror and restore a backup into it."
     )
+    yield '# lcdstatus does not show the mode. The mirror is synchronous unless you add mode = "async".'
     yield 'kit = "mirror"'
     yield f"name = {_quoted(_mirror_name(context.resource, context.names))}"
     for node in context.nodes:
@@ -307,21 +359,18 @@ def _mirror(context: _ResourceContext) -> Iterator[str]:
 
 
 def _route(context: _ResourceContext) -> Iterator[str]:
-    addresses = [
-        address
-        for resource in (context.resource, *context.children)
-        if (address := lcdstatus.address(resource.id))
-    ]
+    address = _routed_address(context.children)
     yield 'kit = "route"'
     yield (
-        f"destination = {_quoted_host_prefix(addresses[0])}"
-        if addresses
+        f"destination = {_quoted_host_prefix(address)}"
+        if address
         else f"destination = {FILL_IN}the virtual address, such as 10.1.0.10/32"
     )
     yield (
         'route_tables_by = "vip"  # update every route table that has a '
         "route to the destination, like LifeKeeper"
     )
+    yield f"device = {FILL_IN}the network device that has the virtual address, such as eth0"
 
 
 def _systemd(_: _ResourceContext) -> Iterator[str]:
@@ -336,7 +385,10 @@ def _generic(context: _ResourceContext) -> Iterator[str]:
             "or a systemd unit."
         )
     yield 'kit = "generic"'
-    yield f"id = {_quoted(context.resource.id or context.resource.tag)}"
+    resource_id = (
+        _quoted(context.resource.id) if context.resource.id else f"{FILL_IN}LifeKeeper's complete ID"
+    )
+    yield f"id = {resource_id}"
     for key in ("restore", "remove"):
         yield (
             f"{key} = {FILL_IN}the {key} script used with LifeKeeper; a self-contained script runs unchanged"

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
-from ipaddress import ip_address
+from ipaddress import IPv4Address, ip_address, ip_interface
 
 from agent.system.text import UNREADABLE
 
@@ -22,7 +23,9 @@ _RESOURCE_ROW = re.compile(
     rf"(?P<first>\S+)\s+(?:\|[-\u2013\u2014]*\s*)*(?P<tag>\S+)\s+(?:(?P<id>\S.*?)\s+)?{_STATES}"
     r"\s+(?P<priority>\d+|-+)\s+(?P<primary>\S+)\s*\Z"
 )
-_PATH_ROW = re.compile(r"(?P<machine>\S+)\s+(?P<type>TCP|TTY)\s+(?P<addresses>\S+)\s+(?:ALIVE|DEAD)\b")
+_PATH_ROW = re.compile(
+    r"(?P<machine>\S+)\s+(?P<type>TCP|TTY)\s+(?P<addresses>\S+)\s+(?:ALIVE|DEAD)\b(?:\s+(?P<priority>\d+))?"
+)
 _RESOURCE = re.compile(
     rf"(?P<tag>\S+):\s+id=(?P<id>.*?)\s+app=(?P<app>\S*)\s+type=(?P<type>\S*)\s+state={_STATES}\b"
 )
@@ -33,12 +36,20 @@ _REMOTE_PRIORITY = re.compile(
     r"\s*priority\s*=\s*(?P<priority>\d+)"
 )
 _MACHINE = re.compile(r"machine=(?P<machine>\S+)\s+state=")
-_PATH = re.compile(r"to machine=(?P<machine>\S+)\s+type=(?P<type>\S+)\s+addresses=(?P<addresses>\S+)")
-_STRATEGY = re.compile(r"shutdown strategy is set to:\s*(?P<strategy>.*?)\.?\Z")
+_PATH = re.compile(
+    r"to machine=(?P<machine>\S+)\s+type=(?P<type>\S+)\s+addresses=(?P<addresses>\S+)"
+    r"(?:.*\spriority=(?P<priority>\d+))?"
+)
+_PATH_PRIORITY = re.compile(r"state=.*\spriority=(?P<priority>\d+)")  # The second line of a comm path.
+_STRATEGY = re.compile(
+    r"shutdown strategy is set to:\s*(?P<negation>(?:do[ _]not|don't|no)[ _])?switch[ _]?over", re.IGNORECASE
+)
 _LOCAL_HOST = re.compile(r'Resource hierarchies for machine "?(?P<machine>[^\s":]+)')
-# Matches headings, and lines that report only a current state or repeat a dependency in the other direction.
+# Matches headings, and lines that report only a current state or an automatic start, or that repeat a
+# dependency in the other direction.
 _NO_SETTING = re.compile(
-    r"(?:initialize|info|reason|state)=|These resources are dependent:|ROOT of RESOURCE HIERARCHY\Z"
+    r"(?:reason|state)=|initialize=\(?(?:AUTORES|SEC)_ISP\b"
+    r"|These resources are dependent:|ROOT of RESOURCE HIERARCHY\Z"
     r"|(?:Resource Hierarchy|Communication Status) Information\Z|The following LifeKeeper .*:\Z"
     r"|FAILOVER ALLOWED\Z|MACHINE\s+NETWORK\s|[-=\s]*\Z",
     re.IGNORECASE,
@@ -57,14 +68,17 @@ class LifekeeperResource:
     """
 
     tag: str
-    id: str
+    id: str  # Empty if the output omits or abbreviates it.
     type: str
+    info: str = (
+        ""  # The settings of the resource's kit, separated by spaces. Only the detailed format has them.
+    )
     depends_on: list[str] = field(default_factory=list)
     # Keyed by host name; has only the priorities that the output reveals.
     priorities: dict[str, int] = field(default_factory=dict)
 
 
-@dataclass(frozen=True)
+@dataclass
 class LifekeeperCommPath:
     """A LifeKeeper comm path from the host that ran `lcdstatus` to a peer."""
 
@@ -72,6 +86,7 @@ class LifekeeperCommPath:
     type: str  # "TCP", or "TTY" for a serial line.
     local_address: str  # The local IP address, or the device of a serial line.
     peer_address: str  # The peer's IP address; empty for a serial line.
+    priority: int | None  # 1 is the highest. None if the output does not show it.
 
 
 @dataclass
@@ -82,7 +97,8 @@ class LifekeeperStatus:
     hosts: list[str] = field(default_factory=list)
     resources: dict[str, LifekeeperResource] = field(default_factory=dict)
     paths: list[LifekeeperCommPath] = field(default_factory=list)
-    shutdown_strategy: str = ""  # LifeKeeper's shutdown strategy; empty if it is not reported.
+    switches_over_on_shutdown: bool | None = None  # LifeKeeper's shutdown strategy, if it is reported.
+    has_types: bool = True  # False if the types of the resources are guessed.
     warnings: list[str] = field(default_factory=list)  # One sentence for each line that was not imported.
 
     def skip_line(self, number: int, line: str) -> None:
@@ -129,6 +145,8 @@ def _read_detailed(lines: Iterable[str]) -> LifekeeperStatus:
             resource = LifekeeperResource("", "", "")  # The next lines do not describe the previous resource.
         elif len(line) > MAX_LINE_LENGTH:
             status.skip_line(number, line)
+        elif resource.tag and line.startswith("info="):
+            resource.info = " ".join(re.findall(r"[^\x00-\x20]+", line.removeprefix("info=")))
         elif resource.tag and (match := _LOCAL_PRIORITY.match(line)):
             resource.priorities[""] = int(match["priority"])
         elif resource.tag and (match := _REMOTE_PRIORITY.match(line)):
@@ -142,10 +160,12 @@ def _read_cluster_line(status: LifekeeperStatus, line: str, number: int) -> None
     """Read a line of the detailed format that does not describe a resource."""
     if match := _PATH.match(line):
         status.paths.append(_path(match))
+    elif status.paths and (match := _PATH_PRIORITY.match(line)):
+        status.paths[-1].priority = int(match["priority"])
     elif match := _MACHINE.match(line):
         status.hosts.append(match["machine"])
     elif match := _STRATEGY.search(line):
-        status.shutdown_strategy = match["strategy"]
+        status.switches_over_on_shutdown = not match["negation"]
     elif match := _LOCAL_HOST.match(line):
         status.local_host = match["machine"]
     else:
@@ -164,7 +184,7 @@ def _add_resource(status: LifekeeperStatus, new: LifekeeperResource, number: int
 
 def _read_short(lines: Iterable[str]) -> LifekeeperStatus:
     # `ancestors` is a stack of (column, tag) for the resources above the current row in the dependency tree.
-    status, local, ancestors = LifekeeperStatus(), False, list[tuple[int, str]]()
+    status, local, ancestors = LifekeeperStatus(has_types=False), False, list[tuple[int, str]]()
     for number, row in enumerate(lines, 1):
         line = row.lstrip()
         if len(line) > MAX_LINE_LENGTH:
@@ -180,8 +200,10 @@ def _read_short(lines: Iterable[str]) -> LifekeeperStatus:
             if ancestors:
                 status.resources[ancestors[-1][1]].depends_on.append(tag)
             ancestors.append((column, tag))
-            resource = _add_resource(status, LifekeeperResource(tag, match["id"] or tag, ""), number)
-            resource.type = _guess_type(resource)
+            shown_id = match["id"] or ""
+            complete_id = "" if "..." in shown_id or "…" in shown_id else shown_id
+            new = LifekeeperResource(tag, complete_id, _guess_type(tag, shown_id or tag))
+            resource = _add_resource(status, new, number)
             if local:
                 status.local_host = match["first"]
             _record_priorities(resource, match, local=local)
@@ -195,8 +217,9 @@ def _record_priorities(resource: LifekeeperResource, row: re.Match[str], *, loca
 
     The local host's priority is stored under the key "" until its name is known.
     """
-    priority = int(row["priority"]) if row["priority"].isdigit() else 1
-    resource.priorities.setdefault("", priority)
+    priority = 1
+    if row["priority"].isdigit():
+        priority = resource.priorities.setdefault("", int(row["priority"]))
     # Dashes in the BACKUP column mean that there is no backup host.
     if not local and row["first"].strip("-"):
         resource.priorities.setdefault(row["first"], priority + 1)
@@ -205,19 +228,22 @@ def _record_priorities(resource: LifekeeperResource, row: re.Match[str], *, loca
 
 def _path(match: re.Match[str]) -> LifekeeperCommPath:
     local_address, _, peer_address = match["addresses"].partition("/")
+    priority = int(match["priority"]) if match["priority"] else None
     if match["type"] == "TCP":
-        return LifekeeperCommPath(match["machine"], "TCP", local_address, peer_address)
-    return LifekeeperCommPath(match["machine"], match["type"], match["addresses"], "")
+        return LifekeeperCommPath(match["machine"], "TCP", local_address, peer_address, priority)
+    return LifekeeperCommPath(match["machine"], match["type"], match["addresses"], "", priority)
 
 
-def _guess_type(resource: LifekeeperResource) -> str:
+def _guess_type(tag: str, resource_id: str) -> str:
     """Guess a resource's LifeKeeper type from LifeKeeper's default naming of tags and IDs; "" if unknown."""
-    for prefix, kind in (("datarep", "netraid"), ("device", "device"), ("disk", "disk"), ("ec2", "ec2")):
-        if resource.tag.startswith(prefix):
+    if disk := re.fullmatch(r"(device|disk)\d+", tag):
+        return disk[1]
+    for prefix, kind in (("datarep", "netraid"), ("ec2", "ec2")):
+        if tag.startswith(prefix):
             return kind
-    if address(resource.id):
+    if address(resource_id):
         return "ip"
-    return "filesys" if resource.id.startswith("/") else ""
+    return "filesys" if resource_id.startswith("/") else ""
 
 
 def address(text: str) -> str:
@@ -226,6 +252,27 @@ def address(text: str) -> str:
         return str(ip_address(text.removeprefix("IP-")))
     except ValueError:
         return ""
+
+
+def read_interface(resource: LifekeeperResource) -> str:
+    """Return the address of an IP resource with its prefix length, or "" if the output does not show both.
+
+    The resource's `info` has the host, the device, the address and the netmask.
+    """
+    with suppress(ValueError):
+        _, _, host_address, mask, *_ = resource.info.split()
+        if re.fullmatch(r"[0-9a-fA-F]{8}", mask):
+            mask = str(IPv4Address(int(mask, 16)))
+        interface = ip_interface(f"{host_address}/{mask}")
+        length = interface.network.prefixlen
+        # Python also takes an inverted mask.
+        if (
+            length
+            and mask in {str(length), str(interface.netmask)}
+            and str(interface.ip) == address(resource.id)
+        ):
+            return str(interface)
+    return ""
 
 
 def _resolve_hosts(status: LifekeeperStatus, given: str) -> None:
@@ -248,6 +295,10 @@ def _resolve_hosts(status: LifekeeperStatus, given: str) -> None:
             "cannot determine on which host lcdstatus was run. Specify that host with --node NODE."
         )
     for resource in status.resources.values():
+        if "" not in resource.priorities and status.local_host not in resource.priorities:
+            status.warnings.append(
+                f"the input shows no priority of {resource.tag} on {status.local_host}. Check `nodes`."
+            )
         local = resource.priorities.pop("", 1)
         resource.priorities.setdefault(status.local_host, local)
     status.hosts = list(dict.fromkeys([status.local_host, *peers, *named]))

@@ -5,9 +5,12 @@ only the marked values.
 from __future__ import annotations
 
 import io
+import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass
+from ipaddress import IPv6Address
 from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import given, settings
@@ -48,6 +51,7 @@ app: id=APP app=gen type=app state=ISP
         SHARED equivalency with resource app on machine db-02, priority = 1
         SHARED equivalency with resource app on machine db-03, priority = 20
 ip-10.1.0.10: id=IP-10.1.0.10 app=comm type=ip state=ISP
+        info=db-01 eth1 10.1.0.10 fffffc00
         These resources are dependent: app
         Local priority = 10
 /data: id=/data app=gen type=filesys state=ISP
@@ -95,7 +99,8 @@ def test_short_format_translates_hierarchy_and_comm_paths() -> None:
     text = translate(read(SHORT))
     assert "# Omitted: the comm path via /dev/ttyS0 to db-02" in text
     placeholder_keys(text)
-    config = fill_in_and_parse(text, "eth0", "/opt/cyss/restore", "/opt/cyss/remove", "/dev/sdb", "/dev/sdc")
+    addresses = ("eth0", "10.1.0.10/32", "eth0")
+    config = fill_in_and_parse(text, *addresses, "/opt/restore", "/opt/remove", "/dev/sdb", "/dev/sdc")
     [hierarchy] = config.cluster.hierarchies
     assert hierarchy.nodes == ("db-01", "db-02")
     kinds = [(config.resources[each.tag].kit, len(each.depends_on)) for each in hierarchy.resources]
@@ -252,9 +257,101 @@ def test_import_accepts_windows_encodings_and_line_endings(
     assert capsys.readouterr().out == translate(read(SHORT))
 
 
-@pytest.mark.parametrize("text", [SHORT, DETAILED])
-def test_complete_output_causes_no_warning(text: str) -> None:
-    assert find_warnings(read(text)) == []
+def test_complete_output_causes_no_warning_unless_it_has_a_filesystem() -> None:
+    assert find_warnings(read(DETAILED.replace("type=filesys", "type=app"))) == []
+    (warning,) = find_warnings(read(DETAILED))
+    assert "the mount options of /data were not imported" in warning
+
+
+def test_short_format_warns_of_its_guessed_kits() -> None:
+    warning, _mount_options = find_warnings(read(SHORT))
+    assert "each `kit` is guessed" in warning
+    assert translate(read(SHORT)).count("# The kit is guessed") == 5
+
+
+def imported(text: str) -> dict[str, dict[str, Any]]:
+    """Return the resource tables of the only hierarchy that the output `text` is translated into."""
+    result = translate(read(text))
+    placeholder_keys(result)
+    (hierarchy,) = tomllib.loads(result)["hierarchy"].values()
+    return dict(hierarchy["resource"])
+
+
+@pytest.mark.parametrize(
+    ("info", "address"),
+    [
+        ("db-01 eth1 10.1.0.10 fffffc00", "10.1.0.10/22"),
+        ("db-01 eth1 10.1.0.10 FFFFFFFF", "10.1.0.10/32"),
+        ("db-01\x02eth1\x0210.1.0.10\x02255.255.255.0\x02none", "10.1.0.10/24"),
+        ("db-01 eth1 10.1.0.10 22", "10.1.0.10/22"),
+        ("db-01 eth1 10.1.0.10 ff00ff00", ""),
+        ("db-01 eth1 10.1.0.10 000003ff", ""),
+        ("db-01 eth1 10.1.0.10 00000000", ""),
+        ("db-01 eth1 10.1.0.10 fffffc", ""),
+        ("db-01 eth1 10.1.0.11 fffffc00", ""),
+        ("db-01 eth1 10.1.0.10", ""),
+        ("", ""),
+    ],
+)
+def test_address_has_its_netmask_or_must_be_filled_in(info: str, address: str) -> None:
+    text = DETAILED.replace("db-01 eth1 10.1.0.10 fffffc00", info)
+    assert imported(text)["ip-10.1.0.10"]["address"] == address
+
+
+@given(st.ip_addresses(network="fd00::/8"), st.integers(1, 128))
+@settings(max_examples=20)
+def test_ipv6_address_keeps_its_prefix_length(address: IPv6Address, length: int) -> None:
+    text = DETAILED.replace("IP-10.1.0.10", f"IP-{address}")
+    text = text.replace("10.1.0.10 fffffc00", f"{address.exploded} {length}")
+    assert f'address = "{address}/{length}"' in translate(read(text))
+
+
+def test_values_that_the_short_format_lacks_must_be_filled_in() -> None:
+    resources = imported(SHORT.replace("cyss  ", "cy...s").replace("/mnt/DIR1       ISP", "/mnt/…1 ISP"))
+    assert resources["ip-10.1.0.10"]["address"] == resources["ec2-10.1.0.10"]["device"] == ""
+    assert resources["mnt-DIR1"]["mount_point"] == ""
+    assert resources["groupware"]["id"] == imported(SHORT.replace("cyss", "    "))["groupware"]["id"] == ""
+
+
+def test_route_above_several_addresses_gets_none_of_them() -> None:
+    assert imported(SHORT)["ec2-10.1.0.10"]["destination"] == "10.1.0.10/32"
+    text = SHORT.replace("\n\n", "\ndb-02     ip-10.1.0.11  IP-10.1.0.11  ISP  1  db-01\n\n")
+    assert imported(text)["ec2-10.1.0.10"]["destination"] == ""
+
+
+def test_only_a_disk_is_omitted_and_its_dependencies_remain() -> None:
+    assert "diskmonitor" in imported(SHORT.replace("groupware", "diskmonitor"))
+    assert imported(SHORT.replace("groupware", "device2126"))["ip-10.1.0.10"]["depends_on"] == ["mnt-DIR1"]
+
+
+def test_settings_of_a_kit_appear_as_a_comment() -> None:
+    assert "# LifeKeeper's settings on db-01: db-01 eth1 10.1.0.10 fffffc00\n" in translate(read(DETAILED))
+
+
+SECOND_PATH = "to machine=db-02 type=TCP addresses=10.0.12.4/10.0.14.4"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        SHORT.replace("ALIVE        1", "ALIVE        3"),
+        DETAILED.replace("priority=1", "priority=3") + f'{SECOND_PATH} state="ALIVE" priority=2',
+        DETAILED.replace("priority=1", "priority=3") + f'{SECOND_PATH}\nstate="ALIVE" priority=2',
+    ],
+    ids=["short", "detailed", "two lines"],
+)
+def test_comm_paths_keep_the_order_of_their_priorities(text: str) -> None:
+    paths = tomllib.loads(translate(read(text)))["comm_path"].values()
+    assert {path["priority"]: path["db-01"] for path in paths} == {1: "10.0.12.4", 2: "10.0.3.4"}
+
+
+@pytest.mark.parametrize(
+    ("strategy", "value"), [("Switchover", None), ("do not switchover", "stop"), ("other", None)]
+)
+def test_only_a_known_shutdown_strategy_is_imported(strategy: str, value: str | None) -> None:
+    result = translate(read(DETAILED.replace("do_not_switchover", strategy)))
+    assert tomllib.loads(result)["hierarchy"]["app"].get("on_shutdown") == value
+    assert ("shows no shutdown strategy" in result) == (strategy == "other")
 
 
 @pytest.mark.parametrize(
@@ -277,6 +374,10 @@ def test_other_spelling_gives_same_configuration(old: str, new: str) -> None:
         (SHORT.replace("0f3c            ISP          1  db-01", "0f3c  ISP  9  db-02"), "another order"),
         (DETAILED.replace("db-03, priority", "db-03 at rank"), "line 10 is not recognized"),
         (DETAILED.replace("10 /data", "10 /data " + "/data " * 300 + "/logs"), "app depends on /logs"),
+        (DETAILED.replace("AUTORES_ISP", "INIT_OSU"), "line 5 is not recognized"),
+        (DETAILED.replace("Local priority = 10", "", 1), "no priority of app on db-01"),
+        (DETAILED + SECOND_PATH, "Check each `priority`"),
+        (SHORT.replace("IP-10.1.0.10", "other"), "may manage an Elastic IP"),
     ],
     ids=lambda value: value if len(value) < 40 else "",
 )
