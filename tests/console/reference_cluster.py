@@ -35,6 +35,7 @@ from tests.support.waiting import wait_until
 
 EXAMPLE = tomllib.loads((Path(__file__).parents[2] / "examples/garoon/cluster.toml").read_text())
 HIERARCHY = EXAMPLE["hierarchy"]["groupware"]
+del HIERARCHY["resource"]["link-clients"]  # This cluster has no second comm path.
 NODES = HIERARCHY["nodes"]
 DISKS = {node: table["disk"] for node, table in HIERARCHY["resource"]["mirror-dir1"]["node"].items()}
 MAX_TABS = 200

@@ -57,6 +57,7 @@ class FileServers(MirroredCluster):
             text = text.replace(original, replacement)
         overrides: Settings = {
             f"{RESOURCE}.route-files.route_tables": self.world.route_tables,
+            f"{RESOURCE}.link-clients": None,  # Its targets are in a real region.
             f"{RESOURCE}.{TAG}.tls": False,  # Encryption is slow on emulated machines.
         }
         return overlay(text, overrides)

@@ -48,6 +48,7 @@ RESOURCE = f"hierarchy.{HIERARCHY}.resource"
 WITHOUT_QUORUM: Settings = {"cluster.quorum": "none", "arbiter": None}
 # An NFS server needs its own kernel and a root that it can export; see tests/lab/test_exports.py.
 NO_NFS: Settings = {f"{RESOURCE}.nfs-dir1": None, f"{RESOURCE}.ip-vip.depends_on": ("cyss_cbgrn",)}
+NO_LINK: Settings = {f"{RESOURCE}.link-clients": None}  # The examples' targets are in a real region.
 # Overrides that make the example's configuration run in the lab.
 SETTINGS: Settings = {
     "cluster.key_file": "/mnt/disk/etc/cluster.key",
@@ -227,7 +228,7 @@ class ReferenceCluster(ManagedEnvironment, Generic[M]):
         tables = {f"{RESOURCE}.route-vip.route_tables": self.world.route_tables}
         # Tests, benchmarks and the demo use the default timing unless they select another.
         settings: Settings = {"cluster.preset": "balanced"}
-        return overlay((EXAMPLE / "cluster.toml").read_text(), tables, settings, NO_NFS)
+        return overlay((EXAMPLE / "cluster.toml").read_text(), tables, settings, NO_NFS, NO_LINK)
 
     def write_config(self, text: str, *nodes: str) -> None:
         """Write `text` verbatim as cluster.toml on the given nodes (default: all)."""

@@ -40,7 +40,8 @@ class PatroniLab(ClusterLab):
         tables = {f"hierarchy.{HIERARCHY}.resource.route-vip.route_tables": self.world.route_tables}
         text = (PROJECT / "examples/patroni/cluster.toml").read_text()
         timing = {"cluster.preset": "balanced", "cluster.dead_after": "10s"}
-        self.write_config(overlay(text, settings, tables, timing, changes), *nodes)
+        no_link = {f"hierarchy.{HIERARCHY}.resource.link-clients": None}  # Its targets are in a real region.
+        self.write_config(overlay(text, settings, tables, timing, no_link, changes), *nodes)
 
     def start_patroni(self, machine: Machine, program: str = "patroni") -> None:
         machine.run("sh", "-euc", f"mount -t tmpfs tmpfs /dev/shm; install -d -o postgres {HOME}")
