@@ -69,6 +69,7 @@ nav:
   - Tutorials:
       - Try the demo: docs/tutorials/demo.md
       - Protect a whole application: docs/tutorials/application.md
+      - Write a hierarchy by hand: docs/tutorials/by-hand.md
       - Build a hierarchy in the console: docs/tutorials/console.md
       - Prepare an AWS account: docs/tutorials/aws.md
   - How-to guides:

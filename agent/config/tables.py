@@ -610,7 +610,8 @@ class ResourceTable:
         tuple[str, ...],
         Meta(
             description="The tags of the resources in the same hierarchy that must be in service before "
-            "this resource starts.",
+            "this resource starts, and that it cannot run without. Storage starts before the applications "
+            "[by default](recovery.md#start-order).",
             extra={"safe": True},
         ),
     ] = Resource.depends_on

@@ -26,6 +26,7 @@ class AddressParameters:
 class _PlainKit:
     replicated: ClassVar[bool] = False
     is_application: ClassVar[bool] = True
+    aws_services: ClassVar[tuple[str, ...]] = ()
 
     @classmethod
     def can_probe_standby(cls, _parameters: Any) -> bool:

@@ -16,6 +16,7 @@ from tests.lab.instances import DISK, Instances
 from tests.lab.lab import NODES
 from tests.lab.page import PageRunner, Step
 from tests.lab.rows import PORT, RowWriter
+from tests.machines import cloud
 from tests.machines.logs import tails
 from tests.machines.machine import PROJECT, CommandFailedError, wait_until
 from tests.machines.reference import CLIENTS, VIRTUAL_ADDRESS, false_on_api_error
@@ -38,6 +39,17 @@ REPLACEMENTS = {
 # An agent in a guest has been seen to stall for ten seconds while it imported the AWS SDK.
 LONG_TIMEOUTS_DROP_IN = "[Service]\nWatchdogSec=60s\nTimeoutStartSec=600s\n"
 LOG_TAIL_COMMAND = "journalctl --no-pager --lines 150; tail -n 20 /var/log/postgresql/*.log"
+
+
+def adapt_to_lab(text: str, lab: Instances) -> str:
+    """Return an example's TOML with the lab's disks, route tables, AWS endpoint, watchdog and timeouts."""
+    text = re.sub(r'"/dev/disk/by-id/[^"]*"', f'"{DISK}"', text)
+    tables = ", ".join(f'"{table}"' for table in lab.world.route_tables)
+    text = re.sub(r'"rtb-[^]]*', tables, text)
+    text = re.sub(r'"[^"]*\.amazonaws\.com:443"', f'"{cloud.ADDRESS}:{cloud.PORT}"', text)
+    for original, replacement in REPLACEMENTS.items():
+        text = text.replace(original, replacement)
+    return text
 
 
 class RetryingPageRunner(PageRunner):
@@ -69,20 +81,9 @@ class PostgresqlExample:
         lab.start(timeout_s=WAIT_TIMEOUT_S)
         for guest in lab.guests.values():
             guest.write("/etc/systemd/system/kagemusha.service.d/busy.conf", LONG_TIMEOUTS_DROP_IN)
-        lab.guests["db-01"].write("/root/cluster.toml", self._toml())
-
-    def _toml(self) -> str:
-        """Return the example's cluster.toml, adapted to this lab's disks, route tables, watchdog and
-        timeouts.
-        """
         text = (EXAMPLE / "cluster.toml").read_text()
-        text = re.sub(r'"/dev/disk/by-id/[^"]*"', f'"{DISK}"', text)
-        tables = ", ".join(f'"{table}"' for table in self.lab.world.route_tables)
-        text = re.sub(r'"rtb-[^]]*', tables, text)
-        for original, replacement in REPLACEMENTS.items():
-            assert original in text
-            text = text.replace(original, replacement)
-        return text
+        assert all(original in text for original in REPLACEMENTS)
+        lab.guests["db-01"].write("/root/cluster.toml", adapt_to_lab(text, lab))
 
     def run_steps(self, *steps: Step) -> list[str]:
         """Run shell blocks from the documentation in order, and return the output of each block on each

@@ -132,6 +132,8 @@ class CheckReport(msgspec.Struct, frozen=True, kw_only=True):
     problems: list[ProblemView] = msgspec.field(default_factory=list)
     notes: list[str] = msgspec.field(default_factory=list)
     findings: list[FindingView] = msgspec.field(default_factory=list)
+    # For each hierarchy, the tags of its resources in the stages in which they start.
+    start_order: dict[str, list[list[str]]] = msgspec.field(default_factory=dict)
 
 
 class KitView(msgspec.Struct, frozen=True, kw_only=True):

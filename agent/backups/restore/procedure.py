@@ -389,15 +389,9 @@ class Restore:
 
     def _require_stopped(self, view: HierarchyView) -> None:
         """Raise StepError if a user of the data runs. A route may still point here after a reboot."""
-        running = self._running(view) & {*self._layout.users}
-        for item in view.resources:
-            if (
-                item.tag in running
-                and not item.is_address
-                and {*item.depends_on} & {*self._layout.filesystems}
-            ):
-                hint = f"run `kage stop {self._name} --hierarchy`, and then the same command again"
-                raise StepError(f"{item.tag} is running, although its data is being replaced", hint)
+        for tag in self._running(view) & {*self._layout.direct_users}:
+            hint = f"run `kage stop {self._name} --hierarchy`, and then the same command again"
+            raise StepError(f"{tag} is running, although its data is being replaced", hint)
 
     def _stop_service(self, journal: Journal, outage: Outage) -> Journal:
         self._require_stoppable()
@@ -407,7 +401,7 @@ class Restore:
         journal = self._exchange.save(journal, stopped=list(dict.fromkeys([*journal.stopped, *stopping])))
         outage.begin(stopping)
         self._exchange.mark()
-        for tag in stopping:
+        for tag in reversed(stopping):  # A mount does not wait for an application that is yet to be stopped.
             require_accepted(self._client.stop_alone(tag, above=True))
         for tag in users:
             self._await(resource_stopped(tag))

@@ -65,6 +65,9 @@ def check(options: Namespace) -> int:
             *([] if offline else _voter_change_notes(config, options.socket)),
         ],
         findings=findings,
+        start_order={
+            spec.name: [list(stage) for stage in spec.stages] for spec in config.cluster.hierarchies
+        },
     )
     if options.json:
         print_json(report)
@@ -117,6 +120,9 @@ def _format_report(report: CheckReport, config: Config, *, offline: bool) -> str
     lines = [_unknown_host_note(config.node_names)] if host_is_unknown else []
     valid = f"{report.source}: valid; cluster {cluster.name}, nodes {', '.join(cluster.nodes)}"
     lines += [f"{valid}, {', '.join(counts)}, digest {report.digest}"]
+    for name, stages in report.start_order.items():
+        if len(stages) > 1:
+            lines.append(f"start order of {name}: {' -> '.join(map(', '.join, stages))}")
     lines += [f"note: {note}" for note in report.notes]
     for finding in report.findings:
         lines += [f"finding: {finding.tag}: {finding.problem}", f"  remedy: {finding.remedy}"]

@@ -7,6 +7,7 @@ from ipaddress import ip_address
 from typing import Any
 
 from agent.config.resolve.comm_paths import PathDraft
+from agent.config.resolve.default_order import reachable
 from agent.config.resolve.hierarchies import HierarchyDraft
 from agent.config.resolve.resources import ResourceDraft
 from agent.config.schema.balancer_pools import Pool, PoolTable
@@ -81,7 +82,7 @@ def address_errors(hierarchy: HierarchyDraft, balancer: ResourceDraft, listen: S
                 ),
             )
         for resource in (*holders, *routes):
-            if balancer.tag not in _dependencies(hierarchy, resource):
+            if balancer.tag not in reachable(hierarchy.dependencies, resource.depends_on):
                 yield (
                     (*resource.where, "depends_on"),
                     (
@@ -152,13 +153,3 @@ def _direct_errors(
 def _with_kit(hierarchy: HierarchyDraft, kits: Collection[str]) -> list[ResourceDraft]:
     resources = hierarchy.resources.values()
     return [resource for resource in resources if resource.settings and resource.settings.kit in kits]
-
-
-def _dependencies(hierarchy: HierarchyDraft, resource: ResourceDraft) -> set[str]:
-    """Return the direct and indirect dependencies of a resource. They may be unknown or form a cycle."""
-    found, pending = set[str](), list(resource.depends_on)
-    while pending:
-        if (tag := pending.pop()) not in found and tag in hierarchy.resources:
-            found.add(tag)
-            pending += hierarchy.resources[tag].depends_on
-    return found

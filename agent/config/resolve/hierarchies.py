@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from agent.config.model import ResourceSetup
+from agent.config.resolve.default_order import Order, derive_order, reachable
 from agent.config.resolve.health_checks import check_virtual_addresses
 from agent.config.resolve.pool_references import Pools, read_pools
 from agent.config.resolve.resources import Kits, ResourceDraft, read_resource
@@ -32,6 +33,11 @@ class HierarchyDraft:
     settings: HierarchyTable | None
     nodes: tuple[NodeId, ...]  # The nodes that may run the hierarchy.
     resources: Mapping[str, ResourceDraft]  # Indexed by tag, in file order.
+
+    @property
+    def dependencies(self) -> Order:
+        """Return the `depends_on` of each resource, which may have unknown tags and cycles."""
+        return {tag: resource.depends_on for tag, resource in self.resources.items()}
 
 
 def read_hierarchies(
@@ -91,9 +97,10 @@ def check_resources(drafts: Sequence[HierarchyDraft], problems: Problems, only: 
 
 
 def sorted_resources(draft: HierarchyDraft) -> tuple[Resource, ...]:
-    """Build the core's resources of a valid hierarchy, sorted so that dependencies come first."""
-    order = _sorter(draft.resources.values()).static_order()
-    return tuple(draft.resources[tag].resource() for tag in order)
+    """Build the core's resources of a valid hierarchy, sorted in the order in which they may start."""
+    derived = derive_order(draft.resources)
+    order = _sorter(draft.resources.values(), derived).static_order()
+    return tuple(draft.resources[tag].resource(derived[tag]) for tag in order)
 
 
 def finish_hierarchy(draft: HierarchyDraft) -> Hierarchy:
@@ -316,7 +323,7 @@ def _check_health_check_addresses(draft: HierarchyDraft, problems: Problems) -> 
     providers = {address: tag for tag, resource in draft.resources.items() for address in resource.answers_on}
     for tag, resource in draft.resources.items():
         if any(check.address in providers for check in resource.health_checks.values()):
-            available = set() if resource.is_tracked else _with_dependencies(draft, tag)
+            available = set() if resource.is_tracked else reachable(draft.dependencies, [tag])
             check_virtual_addresses(
                 resource.health_checks,
                 resource.where,
@@ -326,22 +333,12 @@ def _check_health_check_addresses(draft: HierarchyDraft, problems: Problems) -> 
             )
 
 
-def _with_dependencies(draft: HierarchyDraft, tag: str) -> set[str]:
-    """Return a tag and its direct and indirect dependencies, tolerating unknown tags and cycles."""
-    found, todo = {tag}, [tag]
-    while todo:
-        new = draft.resources.keys() & set(draft.resources[todo.pop()].depends_on) - found
-        found |= new
-        todo += new
-    return found
-
-
 def _check_cycles(draft: HierarchyDraft, problems: Problems) -> None:
     """Report the dependency cycles of a hierarchy, removing each cycle's resources before the next search."""
     remaining = dict(draft.resources)
     while True:
         try:
-            _sorter(remaining.values()).prepare()
+            _sorter(remaining.values(), {}).prepare()
         except graphlib.CycleError as error:
             cycle = _rotate_cycle(list(reversed(error.args[1]))[:-1], list(remaining))
             problems.add(
@@ -361,7 +358,7 @@ def _rotate_cycle(cycle: list[str], order: list[str]) -> list[str]:
     return cycle[start:] + cycle[:start]
 
 
-def _sorter(resources: Iterable[ResourceDraft]) -> graphlib.TopologicalSorter[str]:
+def _sorter(resources: Iterable[ResourceDraft], derived: Order) -> graphlib.TopologicalSorter[str]:
     """Return a topological sorter that yields dependencies first, and otherwise keeps the file order.
 
     Unknown dependencies and self-dependencies are ignored, because they are reported separately.
@@ -370,4 +367,5 @@ def _sorter(resources: Iterable[ResourceDraft]) -> graphlib.TopologicalSorter[st
     sorter: graphlib.TopologicalSorter[str] = graphlib.TopologicalSorter(dict.fromkeys(by_tag, ()))
     for tag, resource in by_tag.items():
         sorter.add(tag, *(child for child in resource.depends_on if child in by_tag and child != tag))
+        sorter.add(tag, *derived.get(tag, ()))
     return sorter

@@ -36,6 +36,7 @@ class ConfigurableKit(Protocol):
     reasserts: ClassVar[bool]
     replicated: ClassVar[bool]
     is_application: ClassVar[bool]
+    aws_services: ClassVar[tuple[Any, ...]]
 
     @classmethod
     def can_check(cls, parameters: Any) -> bool:
@@ -103,11 +104,22 @@ class ResourceDraft:
     adaptive_checks: frozenset[NodeId] = frozenset()
     explicit_timeouts: frozenset[str] = frozenset()  # The keys of its `timeouts` table.
     shows_workload: bool = False
+    calls_aws: bool = False
+
+    @property
+    def kit(self) -> str:
+        """Return the name of the resource's kit, or "" if its table is invalid."""
+        return self.settings.kit if self.settings else ""
+
+    @property
+    def is_service(self) -> bool:
+        """Return whether the resource runs an application on its node, unlike a mirror or a route."""
+        return self.is_application and not (self.replicated or self.calls_aws)
 
     @property
     def is_tracked(self) -> bool:
         """Return whether the resource's health check runs on every node and determines its eligibility."""
-        return self.settings is not None and self.settings.kit == health_check.TRACK_KIT
+        return self.kit == health_check.TRACK_KIT
 
     @property
     def ignores_interval(self) -> bool:
@@ -116,7 +128,7 @@ class ResourceDraft:
             not self.can_check and self.settings is not None and self.settings.check_interval_ms is not None
         )
 
-    def resource(self) -> Resource:
+    def resource(self, starts_after: Sequence[str]) -> Resource:
         """Build the core's `Resource` model. Call this only if validation found no errors."""
         assert self.settings is not None, self.tag
         configured_ms = None if self.ignores_interval else self.settings.check_interval_ms
@@ -125,6 +137,7 @@ class ResourceDraft:
             tag=Tag(self.tag),
             kit=self.settings.kit,
             depends_on=tuple(Tag(child) for child in self.depends_on),
+            starts_after=tuple(Tag(other) for other in starts_after),
             limits=self.settings.core_limits(),
             check_interval_ms=check_interval_ms if self.can_check or self.health_checks else 0,
             health_check_only=bool(self.health_checks) and not self.can_check,
@@ -228,6 +241,7 @@ def read_resource(
         has_start_timeouts=isinstance(limits, dict) and not _START_TIMEOUTS.isdisjoint(limits),
         explicit_timeouts=frozenset(limits if isinstance(limits, dict) else ()),
         shows_workload=kit is not None and issubclass(kit, ShowsWorkload),
+        calls_aws=kit is not None and bool(kit.aws_services),
         adaptive_checks=find_adaptive_checks(table, health_checks),
     )
 

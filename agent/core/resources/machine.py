@@ -1,14 +1,16 @@
 """The state machine that starts, monitors and stops one hierarchy's resources in dependency order.
 
 The machine knows nothing about other nodes. `policy.reconcile` checks that this node has authority before it
-sets the goal UP.
+sets the goal UP. A resource's predecessors are its dependencies and the storage in `starts_after`.
 
 Invariants:
-- A resource is restored only when all its dependencies are in service. While the hierarchy is degraded
+- A resource is restored only when all its predecessors are in service. While the hierarchy is degraded
   (`policy.failures.shared_faults`), a dependency that responds with errors counts as in service.
 - No restore, recovery or reassert starts while a required fencing is outstanding, whatever has requested it.
   Checks and removals continue.
-- A resource is removed only when all resources that depend on it are known to be out of service.
+- A resource is recovered only while the storage in its `starts_after` is in service.
+- A resource is removed only when all resources that depend on it are known to be out of service. It also
+  waits for each resource that merely starts after it, if that is being stopped too.
 - Each resource has at most one action in progress. Independent branches run in parallel.
 - Periodic checks are spread over their interval, so no check waits for all the others, however many there
   are.
@@ -72,13 +74,13 @@ class HierarchyMachine:
             if record.running is not None
         }
         self._reports = ResourceReports(self._entries)
-        self._parents: dict[Tag, list[Tag]] = {resource.tag: [] for resource in spec.resources}
-        self._dependencies: dict[Tag, frozenset[Tag]] = {}
-        for resource in spec.resources:  # Dependencies come first.
-            for child in resource.depends_on:
-                self._parents[child].append(resource.tag)
-            indirect = (self._dependencies[child] for child in resource.depends_on)
-            self._dependencies[resource.tag] = frozenset(resource.depends_on).union(*indirect)
+        self._direct_followers: dict[Tag, list[Resource]] = {resource.tag: [] for resource in spec.resources}
+        self._predecessors: dict[Tag, frozenset[Tag]] = {}
+        for resource in spec.resources:  # Predecessors come first.
+            for other in resource.predecessors:
+                self._direct_followers[other].append(resource)
+            indirect = (self._predecessors[other] for other in resource.predecessors)
+            self._predecessors[resource.tag] = frozenset(resource.predecessors).union(*indirect)
 
     # Current state
 
@@ -338,17 +340,17 @@ class HierarchyMachine:
             if record.running is not None:
                 continue
             if record.is_excluded:  # A removal does not wait for the backoff of a restore or recovery.
-                if record.activity is not Activity.INACTIVE and self._parents_down(spec.tag):
+                if record.activity is not Activity.INACTIVE and self._may_remove(spec.tag):
                     effects.append(self.start_action(spec, Action.REMOVE, at))
             elif not self._deadlines.passed(record.retry_at, at):
                 continue
             elif record.needs_recovery:
-                if not any(self._may_be_broken(tag) for tag in self.dependencies(spec.tag)):
+                if self._may_recover(spec):
                     effects += self._start_unless_delayed(spec, Action.RECOVER, at)
             elif not record.probed:
                 # A reload added the resource, and it may already be running.
                 effects.append(self.start_action(spec, Action.CHECK, at))
-            elif not record.failed_why and record.activity is not Activity.ACTIVE and self._children_up(spec):
+            elif not record.failed_why and record.activity is not Activity.ACTIVE and self._may_restore(spec):
                 effects += self._start_unless_delayed(spec, Action.RESTORE, at)
         return effects
 
@@ -416,7 +418,7 @@ class HierarchyMachine:
                 ):
                     record.running.cancelled = True
                     effects.append(CancelAction(record.running.id))
-            elif record.activity is not Activity.INACTIVE and self._parents_down(spec.tag):
+            elif record.activity is not Activity.INACTIVE and self._may_remove(spec.tag):
                 effects.append(self.start_action(spec, Action.CHECK if needs_probe else Action.REMOVE, at))
         if self.is_down and not self.state.arrived and not effects:
             self.state.arrived, self.state.past.in_part = True, False
@@ -431,24 +433,32 @@ class HierarchyMachine:
     # Shared with agent.core.resources.action_results
 
     def resources(self) -> Iterator[_ResourceEntry]:
-        """Iterate over the configuration and runtime state of each resource, dependencies first."""
+        """Iterate over the configuration and runtime state of each resource, predecessors first."""
         return iter(self._entries)
 
     def spec_of(self, tag: Tag) -> Resource:
         """Return the configuration of the resource with this tag."""
         return self._specs[tag]
 
-    def dependencies(self, tag: Tag) -> frozenset[Tag]:
-        """Return the direct and indirect dependencies of a resource, in no particular order."""
-        return self._dependencies[tag]
+    def predecessors(self, tag: Tag) -> frozenset[Tag]:
+        """Return the resources that start before a resource, directly or indirectly."""
+        return self._predecessors[tag]
+
+    def followers(self, tag: Tag) -> list[Tag]:
+        """Return the resources that start after a resource, directly or indirectly."""
+        return [resource.tag for resource in self.spec.resources if tag in self.predecessors(resource.tag)]
 
     def dependents(self, tag: Tag) -> list[Tag]:
-        """Return the resources that depend on a resource, directly or indirectly."""
-        return [resource.tag for resource in self.spec.resources if tag in self.dependencies(resource.tag)]
+        """Return the followers that stop together with a resource, because they depend on it."""
+        found = {tag: None}
+        for resource in self.spec.resources:
+            if not found.keys().isdisjoint(resource.depends_on):
+                found[resource.tag] = None
+        return list(found)[1:]
 
     def is_essential(self, spec: Resource) -> bool:
         """Return whether a planned move is rolled back if the resource fails to start."""
-        return spec.failover or bool(self.dependents(spec.tag))
+        return spec.failover or bool(self.followers(spec.tag))
 
     def start_action(
         self,
@@ -511,21 +521,30 @@ class HierarchyMachine:
             outcome=outcome,
         )
 
-    def _children_up(self, spec: Resource) -> bool:
-        """Return whether all direct and indirect dependencies of a resource are in service and healthy.
+    def _may_restore(self, spec: Resource) -> bool:
+        """Return whether all direct and indirect predecessors of a resource are in service and healthy.
 
-        Direct dependencies are not enough: a route, for example, can be active while its own dependencies are
+        Direct predecessors are not enough: a route, for example, can be active while its own dependencies are
         not.
         """
         # Test the direct dependencies first. They usually fail the test, which skips the many indirect ones.
-        dependencies = (
-            self.state.resources[tag] for tag in chain(spec.depends_on, self.dependencies(spec.tag))
+        predecessors = (
+            self.state.resources[tag] for tag in chain(spec.depends_on, self.predecessors(spec.tag))
         )
         return all(
             (record.activity is Activity.ACTIVE and not record.failed_why and record.doubted_at is None)
             or (record.responds and self._tolerates_errors(spec, record))
-            for record in dependencies
-        )
+            for record in predecessors
+        ) and self._has_storage(spec)
+
+    def _may_recover(self, spec: Resource) -> bool:
+        """Return whether no predecessor of a resource must be checked, recovered or started first."""
+        return self._has_storage(spec) and not any(map(self._may_be_broken, self.predecessors(spec.tag)))
+
+    def _has_storage(self, spec: Resource) -> bool:
+        """Return whether the resources in `starts_after` are running, and are not about to be stopped."""
+        records = (self.state.resources[tag] for tag in spec.starts_after)
+        return all(record.activity is Activity.ACTIVE and not record.is_excluded for record in records)
 
     def _tolerates_errors(self, spec: Resource, dependency: ResourceRecord) -> bool:
         """Return whether the resource `spec` may start above a dependency that responds with errors.
@@ -542,15 +561,24 @@ class HierarchyMachine:
         is_monitored = record.activity is Activity.ACTIVE and not record.is_excluded
         return record.needs_recovery or (is_monitored and record.doubted_at is not None)
 
-    def _parents_down(self, tag: Tag) -> bool:
+    def _may_remove(self, tag: Tag) -> bool:
+        """Return whether every resource that must stop before the resource `tag` has stopped."""
+        awaited = (
+            self.state.resources[follower.tag]
+            for follower in self._direct_followers[tag]
+            if not self._keeps_running(follower, without=tag)
+        )
+        return all(record.activity is Activity.INACTIVE and not record.is_busy for record in awaited)
+
+    def _keeps_running(self, follower: Resource, *, without: Tag) -> bool:
+        """Return whether a resource stays in service while its direct predecessor `without` is removed."""
+        if self.state.goal is not Goal.UP:
+            return False
         records = self.state.resources
-        is_changed = records[tag].retiring and self.state.goal is Goal.UP
-        parents = [
-            records[parent]
-            for parent in self._parents[tag]
-            if records[parent].retiring or not (is_changed and self._specs[parent].outlives(self._specs[tag]))
-        ]
-        return all(record.activity is Activity.INACTIVE and not record.is_busy for record in parents)
+        if without in follower.starts_after:
+            return not records[follower.tag].is_excluded
+        is_changed = records[without].retiring and not records[follower.tag].retiring
+        return is_changed and follower.outlives(self._specs[without])
 
     def _reset_recovery_state(self) -> None:
         self.state.trouble, self.state.backoff_until = None, NEVER

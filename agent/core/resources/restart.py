@@ -99,14 +99,15 @@ def _end_stop(machine: HierarchyMachine) -> None:
 
 
 def _has_start_ended(machine: HierarchyMachine) -> bool:
-    """Return whether every restarted resource runs, or is kept from starting by a failure."""
+    """Return whether every restarted resource runs, or is kept from starting by a failure or a stop."""
     resources = machine.state.resources
-    failed = {tag for tag, record in resources.items() if record.failed_why and not record.needs_recovery}
+    down = {
+        tag
+        for tag, record in resources.items()
+        if record.stopped or (record.failed_why and not record.needs_recovery)
+    }
     return machine.state.goal is Goal.UP and all(
-        record.activity is Activity.ACTIVE
-        or record.stopped
-        or tag in failed
-        or not failed.isdisjoint(machine.dependencies(tag))
+        record.activity is Activity.ACTIVE or tag in down or not down.isdisjoint(machine.predecessors(tag))
         for tag, record in resources.items()
         if record.restarting
     )

@@ -21,7 +21,7 @@ from agent.core.ids import Tag
 from agent.core.model import Cluster
 from agent.core.text.phrases import Phrase, message
 from agent.executor.checks.check_runner import own_finding
-from agent.executor.starts.preflight import dependencies_of
+from agent.executor.starts.preflight import predecessors_of
 from recovery_kits.contract import DataPath, Finding, Kit, ProvidesStorage
 from recovery_kits.filesystem.mounts import read_mounts
 
@@ -58,7 +58,7 @@ class StorageMap:
     ) -> None:
         self._cluster, self._kits, self._tag = cluster, kits, tag
         self._unverified = [resolve(path) for path in unverified]
-        self._dependencies = dependencies_of(cluster, tag)
+        self._dependencies = predecessors_of(cluster, tag)
         self._storage = {
             other: kit.storage() for other, kit in kits.items() if isinstance(kit, ProvidesStorage)
         }
@@ -120,7 +120,7 @@ class StorageMap:
         if provider not in self._dependencies:
             fault = message("data-unrelated", name=provider, tag=self._tag)
             return fault, f"put {provider} in the same hierarchy, and add it to `depends_on` of {self._tag}"
-        storage, below = self._storage[provider], dependencies_of(self._cluster, provider)
+        storage, below = self._storage[provider], predecessors_of(self._cluster, provider)
         if storage.volatile:
             return message("data-in-memory", name=provider), move
         if storage.source is None:

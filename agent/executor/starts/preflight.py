@@ -15,6 +15,7 @@ import msgspec
 
 from agent.config.errors import Problem
 from agent.config.model import AwsSetup, Config
+from agent.config.resolve.default_order import reachable
 from agent.config.toml.positions import KeyPath, find_lines, show_key
 from agent.core.ids import NodeId, Tag
 from agent.core.model import Cluster, Thing
@@ -150,7 +151,7 @@ def provider_of(
     if finding.code == "masked" and not may_be_repaired(cluster, kits, tag, finding, active=active or ()):
         return None
     parts = {finding.of} if finding.of else set(kits[tag].looks_at)
-    for dependency in sorted(dependencies_of(cluster, tag)):
+    for dependency in sorted(predecessors_of(cluster, tag)):
         brings = kits[dependency].brings
         may_provide = brings != EVERY_PART if active is None else dependency not in active
         if may_provide and not parts.isdisjoint(brings):
@@ -166,7 +167,7 @@ def may_be_repaired(
     A script may unmask a unit or mount a filesystem, and a unit may do the latter. Neither grants AWS access.
     """
     kinds = {"generic"} if finding.code == "masked" else {"generic", "systemd"}
-    below = (kits[dependency] for dependency in dependencies_of(cluster, tag) if dependency not in active)
+    below = (kits[dependency] for dependency in predecessors_of(cluster, tag) if dependency not in active)
     return not finding.access and any(kit.kind in kinds or kit.brings == EVERY_PART for kit in below)
 
 
@@ -207,24 +208,19 @@ def unavailable_parts(
     """
     return {
         part
-        for dependency in dependencies_of(cluster, tag)
+        for dependency in predecessors_of(cluster, tag)
         if dependency not in active
         for part in kits[dependency].brings
     }
 
 
-def dependencies_of(cluster: Cluster, tag: Tag) -> set[Tag]:
-    """Return the direct and transitive dependencies of a resource."""
+def predecessors_of(cluster: Cluster, tag: Tag) -> set[Tag]:
+    """Return the resources that start before a resource, directly or indirectly."""
     spec = next(
         spec for spec in cluster.hierarchies if any(resource.tag == tag for resource in spec.resources)
     )
-    depends_on = {resource.tag: resource.depends_on for resource in spec.resources}
-    found, todo = set[Tag](), [tag]
-    while todo:
-        new = set(depends_on[todo.pop()]) - found
-        found |= new
-        todo += new
-    return found
+    order = {resource.tag: resource.predecessors for resource in spec.resources}
+    return reachable(order, order[tag])
 
 
 async def _managed_objects(tag: Tag, kit: Kit[Any]) -> Sequence[Thing]:

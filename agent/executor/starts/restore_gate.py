@@ -3,7 +3,7 @@
 The marker is a file on the mirrored filesystem, so it survives a power cut and follows a takeover.
 
 Invariants:
-- A resource that depends on a mirror's filesystem is neither started nor recovered while the marker exists.
+- A resource that starts after a mirror's filesystem is neither started nor recovered while the marker exists.
 - A blocked start has an unknown result, so it is retried and causes no failover.
 """
 
@@ -31,10 +31,12 @@ def mirrored_filesystems(spec: Hierarchy, parameters: Mapping[Tag, object]) -> d
     return {
         resource.tag: mirror
         for resource in spec.resources
-        for mirror in resource.depends_on
+        for mirror in resource.predecessors
         if mirror in spec.replicated
         and isinstance(own := parameters.get(resource.tag), FilesystemParameters)
         and own.is_block_device
+        # The default order may be a guess, unless the filesystem names the mirror's device.
+        and (mirror in resource.depends_on or own.device.startswith("/dev/md/"))
     }
 
 
@@ -44,7 +46,7 @@ def start_lock_path(runtime_dir: Path, hierarchy: str) -> Path:
 
 
 class RestoreGate:
-    """Checks the marker before the start of each resource that depends directly on a mirror's filesystem."""
+    """Checks the marker before the start of each resource that directly follows a mirror's filesystem."""
 
     def __init__(self) -> None:
         self._kits: Mapping[Tag, Kit[Any]] = {}
@@ -66,7 +68,7 @@ class RestoreGate:
             return
         name, parameters = machine.spec.name, {other: kit.parameters for other, kit in kits.items()}
         filesystems = mirrored_filesystems(machine.spec, parameters)
-        for below in () if tag in filesystems else filesystems.keys() & machine.spec_of(tag).depends_on:
+        for below in () if tag in filesystems else filesystems.keys() & machine.spec_of(tag).predecessors:
             lock = start_lock_path(kits[below].tools.site.runtime_dir.parent, name)
             if _is_locked(lock) or await _has_marker(kits[below]):
                 hint = f"if it was interrupted, run: kage mirror restore {name}"

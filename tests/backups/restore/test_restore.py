@@ -73,6 +73,7 @@ class World:
             filesystems=["fs"],
             binds=[],
             users=["db", "route"],
+            direct_users=["db"],
             managed=[],
             is_asynchronous=False,
         )
