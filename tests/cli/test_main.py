@@ -6,6 +6,7 @@ import argparse
 import json
 import socket
 import stat
+import tomllib
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
@@ -252,6 +253,19 @@ def test_check_of_valid_file_exits_0(good: Path, capsys: pytest.CaptureFixture[s
     assert notes
     assert all(note.startswith("note: ") for note in notes)
     assert json.loads("{" + report)["valid"] is True
+
+
+def test_check_shows_the_start_order(good: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    ((name, table),) = tomllib.loads(good.read_text())["hierarchy"].items()
+    (tag,) = table["resource"]
+    data = (
+        f'[hierarchy.{name}.resource.data]\nkit = "filesystem"\ndevice = "LABEL=a"\nmount_point = "/srv/a"\n'
+    )
+    good.write_text(f"{good.read_text()}\n{data}")
+    assert main(["check", "--offline", str(good)]) == 0
+    assert f"\nstart order of {name}: data -> {tag}\n" in capsys.readouterr().out
+    assert main(["check", "--offline", str(good), "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["start_order"] == {name: [["data"], [tag]]}
 
 
 def test_check_summary_counts_pools_and_workers(good: Path, capsys: pytest.CaptureFixture[str]) -> None:

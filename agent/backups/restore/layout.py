@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from agent.backups.catalogue import mirror_tags
 from agent.config.model import Config
+from agent.config.resolve.default_order import NAMES_OF_CONTENT
 from agent.core.ids import NodeId
 from agent.executor.starts.preflight import predecessors_of
 from agent.executor.starts.restore_gate import WORK_DIRECTORY, mirrored_filesystems
@@ -15,8 +16,6 @@ from agent.guided.steps import StepError
 from agent.system.manual import page
 from recovery_kits.filesystem.device import FilesystemParameters
 from recovery_kits.filesystem.kit import PROBE_FILE
-
-_NAMES_OF_CONTENT = ("UUID=", "LABEL=", "/dev/disk/by-uuid/", "/dev/disk/by-label/")
 
 
 class MirrorDevice(NamedTuple):
@@ -75,7 +74,7 @@ def read_layout(config: Config, name: str, me: str) -> Layout:
             f"{page('docs/how-to/restore-data.md')} lists the supported layouts",
         )
     for tag, mirror in filesystems.items():
-        if own[tag].device.startswith(_NAMES_OF_CONTENT):
+        if own[tag].device.startswith(NAMES_OF_CONTENT):
             raise StepError(
                 f"{tag} mounts {own[tag].device}, which would also match the copy of a backup",
                 f"set its device to /dev/md/{own[mirror].name or mirror}",

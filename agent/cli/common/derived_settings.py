@@ -24,8 +24,18 @@ DERIVING_RELEASE = (0, 8, 0)
 
 
 def describe_new_defaults(config: Config) -> Iterator[Finding]:
-    """Yield the guards, the grace periods and the compared files that an upgrade from 0.7.0 adds."""
+    """Yield the order, guards, grace periods and compared files that an upgrade from 0.7.0 adds."""
     for spec in config.cluster.hierarchies:
+        if orders := [
+            f"{item.tag} after {' and '.join(item.starts_after)}"
+            for item in spec.resources
+            if item.starts_after
+        ]:
+            yield Finding(
+                f"from its next start or recovery, {spec.name} will start {', '.join(orders)}",
+                "if a filesystem needs one of these applications first, list that in its `depends_on`",
+                note=True,
+            )
         if units := dict.fromkeys(unit.name for unit in _find_default_guards(config, spec)):
             yield Finding(
                 f"{spec.name} will get a start guard for {', '.join(units)}. A standby can then start "
@@ -60,7 +70,12 @@ def list_keys_for_downgrade(config: Config) -> Iterator[str]:
     for spec in config.cluster.hierarchies:
         keys = {unit.tag: "guard = true" for unit in _find_default_guards(config, spec)}
         keys |= {tag: f'grace = "{grace}"' for tag, grace in _find_default_graces(config, spec).items()}
-        for tag, key in keys.items():
+        orders = [
+            (item.tag, f"depends_on = {json.dumps(item.predecessors)}")
+            for item in spec.resources
+            if item.starts_after
+        ]
+        for tag, key in (*orders, *keys.items()):
             yield f"{key} in [{show_key(('hierarchy', spec.name, 'resource', tag))}]"
         table = f"[{show_key(('hierarchy', spec.name))}]"
         try:

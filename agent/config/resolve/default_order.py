@@ -21,14 +21,8 @@ from agent.config.resolve.resources import ResourceDraft
 Order = Mapping[str, Collection[str]]  # For each tag, the tags of the resources that start before it.
 T = TypeVar("T", bound=str)
 
-_NAMES_OF_CONTENT = (
-    "LABEL=",
-    "UUID=",
-    "PARTLABEL=",
-    "PARTUUID=",
-    "/dev/disk/by-label/",
-    "/dev/disk/by-uuid/",
-)
+# A device with such a name may be on any disk.
+NAMES_OF_CONTENT = ("UUID=", "LABEL=", "/dev/disk/by-uuid/", "/dev/disk/by-label/")
 
 
 def derive_order(resources: Mapping[str, ResourceDraft]) -> dict[str, list[str]]:
@@ -90,7 +84,7 @@ def _list_storage_order(
 
 
 def _names_content(filesystem: ResourceDraft) -> bool:
-    return any(own.device.startswith(_NAMES_OF_CONTENT) for own in filesystem.parameters.values())
+    return any(own.device.startswith(NAMES_OF_CONTENT) for own in filesystem.parameters.values())
 
 
 def _mounts_disk(filesystem: ResourceDraft, disk: ResourceDraft) -> bool:

@@ -47,6 +47,16 @@ def test_plan_omits_what_the_file_states(plan, resource, versions):
     assert not [text for text in ("start guard", "differs in", "grace period", ADD) if text in output]
 
 
+def test_plans_list_the_default_order_unless_the_file_states_it(plan):
+    data = {"resource.data": {"kit": "filesystem", "device": "/dev/sdb", "mount_point": "/srv/data"}}
+    assert "app will start shop after data." in plan(UNIT, **data)
+    addition = 'depends_on = ["data"] in [hierarchy.app.resource.shop]'
+    assert addition in list_additions(plan(UNIT, *DOWNGRADE, **data))
+    ordered = UNIT | {"depends_on": ["data"]}
+    assert "after data" not in plan(ordered, **data)
+    assert addition not in plan(ordered, *DOWNGRADE, **data)
+
+
 def test_downgrade_plan_lists_keys_that_end_the_list(plan):
     guard, compare = list_additions(plan(UNIT, *DOWNGRADE, compare=["/opt/run.sh"]))
     assert guard == "guard = true in [hierarchy.app.resource.shop]"
