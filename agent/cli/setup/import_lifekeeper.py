@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 import re
 import sys
+import zlib
 from argparse import Namespace
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -29,6 +30,7 @@ from agent.terminal.output import print_error, print_text
 
 MAX_INPUT_BYTES = 1 << 22
 MAX_NAME_LENGTH = 63
+MAX_MIRROR_NAME_LENGTH = 32
 MAX_PRINTED_WARNINGS = 20
 FILL_IN = '""  # fill in: '
 DISK_TYPES = {"device", "disk", "scsidisk", "partition", "terminator"}
@@ -408,7 +410,12 @@ TRANSLATORS: Mapping[str, Callable[[_ResourceContext], Iterable[str]]] = {
 
 
 def _mirror_name(resource: LifekeeperResource, names: _NameMapper) -> str:
-    return names.name_for(resource.tag)[:32]
+    """Return the name of a mirror's array. A checksum keeps two shortened names distinct."""
+    name = names.name_for(resource.tag)
+    if len(name) <= MAX_MIRROR_NAME_LENGTH:
+        return name
+    checksum = f"-{zlib.crc32(name.encode()):08x}"
+    return name[: MAX_MIRROR_NAME_LENGTH - len(checksum)] + checksum
 
 
 def _is_plain_path(path: str) -> bool:

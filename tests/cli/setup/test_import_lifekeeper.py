@@ -413,3 +413,13 @@ def test_result_is_utf8_in_ascii_locale(tmp_path: Path, monkeypatch: pytest.Monk
     monkeypatch.setattr("sys.stdout", io.TextIOWrapper(written, encoding="ascii"))
     assert main(["import-lifekeeper", str(tmp_path / "status")]) == 0
     assert 'mount_point = "/共有"' in written.getvalue().decode()
+
+
+def test_mirrors_whose_long_tags_begin_alike_get_their_own_devices() -> None:
+    rows = "".join(
+        f"db-02  /{disk}  /{disk}  ISP  1  db-01\ndb-02   datarep-{'long' * 8}-{disk}  0f3c  ISP  1  db-01\n"
+        for disk in "ab"
+    )
+    hierarchies = tomllib.loads(translate(read(rows + SHORT)))["hierarchy"]
+    devices = {hierarchies[disk]["resource"][disk]["device"] for disk in "ab"}
+    assert [len(device.removeprefix("/dev/md/")) for device in devices] == [32, 32]
