@@ -26,7 +26,7 @@ from agent.config.definition import read_definition
 from agent.config.errors import ConfigError
 from agent.config.load import digest_of, parse
 from agent.core.ids import NodeId, Tag
-from agent.core.text.phrases import message
+from agent.core.text.phrases import Phrase, message
 from agent.executor.checks.probe import Probe, build_probes
 from agent.executor.factory import KitFactory
 from agent.guided import host
@@ -95,7 +95,7 @@ def _require_unused_addresses(report: ChangeReport) -> None:
     if report.taken_addresses:
         cli = "choose an unused address with --vip, or free this one. To take it over, add --force"
         hint = Sentence(message("hint-other-vip"), cli=cli)
-        raise RejectedError(Sentence(report.taken_addresses[0].phrase), hint, field="vip")
+        raise RejectedError(Sentence(Phrase(report.taken_addresses[0].phrase)), hint, field="vip")
 
 
 class BaseCluster:

@@ -31,6 +31,7 @@ from agent.protect.unprotect.options import RemovalOptions
 from agent.protect.unprotect.records import Handover, Receipt
 from agent.protect.unprotect.report import Report
 from agent.protect.unprotect.withdrawal import Withdrawal
+from agent.reconfig.addresses.kept import address_unit
 from agent.system.manual import page
 from agent.system.package_hints import install_hint
 from agent.system.processes.programs import find_program
@@ -269,7 +270,7 @@ class Planner:
                 Sentence(
                     message(
                         "step-address-unit",
-                        name=boot.address_unit(receipt.name),
+                        name=address_unit(receipt.name),
                         addresses=list(handover.addresses),
                     )
                 )
@@ -306,7 +307,7 @@ class Planner:
         receipt = handover.receipt
         try:
             # An interrupted run may have started the unit, whose stop would take the addresses away.
-            if not (handover.addresses and host.is_running(boot.address_unit(receipt.name))):
+            if not (handover.addresses and host.is_running(address_unit(receipt.name))):
                 removal.delete_address_units(receipt.addresses)
             if handover.addresses:
                 boot.keep_addresses(receipt.name, handover.addresses, receipt.units, self.options.config)

@@ -9,7 +9,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import ip_interface
@@ -57,7 +57,7 @@ class AddressVerdict:
         return (*map(in_english, self._describe_taken()), *self.untested)
 
     def _describe_taken(self) -> list[Phrase]:
-        return [message("address-taken", tag=view.tag, why=view.phrase) for view in self.taken]
+        return [message("address-taken", tag=view.tag, why=Phrase(view.phrase)) for view in self.taken]
 
 
 @dataclass(frozen=True)
@@ -88,9 +88,10 @@ class AddressChecker:
             return AddressVerdict()
         may_probe = not await asyncio.to_thread(is_in_vpc, config)
         nodes = [context.me, *context.cluster.alive_peers()]
-        surveys = await asyncio.gather(
+        replies = await asyncio.gather(
             *(self._ask(node, _build_queries(config, additions, node, may_probe=may_probe)) for node in nodes)
         )
+        surveys = dict(zip(nodes, replies, strict=True))
         peers = context.cluster.peer_info()
         if any(node in peers and peers[node].config_digest == config.digest for node in nodes):
             return AddressVerdict()  # That peer may have started the addresses, and may be too old to say so.
@@ -98,27 +99,14 @@ class AddressChecker:
         untested = list[str]()
         for addition in additions:
             address = addition.address
-            uses = {
-                node: found[address] for node, found in zip(nodes, surveys, strict=True) if address in found
-            }
-            if user := _describe_other_user(addition, uses, self._find_first_nodes(addition.hierarchy)):
-                taken.append(
-                    TakenAddressView(tag=addition.tag, address=address, text=in_english(user), phrase=user)
-                )
-            elif (probes := [use for use in uses.values() if use.device]) and all(
-                use.error for use in probes
-            ):
-                warning = message(
-                    "address-untested", address=address, device=probes[0].device, why=probes[0].error
-                )
+            uses = {node: found[address] for node, found in surveys.items() if address in found}
+            owner = context.cluster.owner_of(addition.hierarchy.name)
+            if user := _describe_other_user(addition, uses, owner=owner, me=context.me):
+                view = TakenAddressView(tag=addition.tag, address=address, text=in_english(user), phrase=user)
+                taken.append(view)
+            elif warning := _describe_failed_probe(address, uses.values()):
                 untested.append(in_english(warning))
         return AddressVerdict(tuple(taken), tuple(untested))
-
-    def _find_first_nodes(self, hierarchy: Hierarchy) -> set[NodeId]:
-        """Return the nodes on which a hierarchy may adopt an address that is already there."""
-        if owner := self._context.cluster.owner_of(hierarchy.name):
-            return {owner}
-        return {hierarchy.nodes[0], self._context.me}.intersection(hierarchy.nodes)
 
     async def _ask(self, node: NodeId, queries: list[AddressQuery]) -> dict[str, AddressUse]:
         if node == self._context.me:
@@ -182,24 +170,31 @@ def _build_queries(
 
 
 def _describe_other_user(
-    addition: _Addition, uses: Mapping[NodeId, AddressUse], first_nodes: Collection[NodeId]
+    addition: _Addition, uses: Mapping[NodeId, AddressUse], *, owner: NodeId | None, me: NodeId
 ) -> Phrase | None:
     """Return the evidence that something other than the new resource's application uses its address."""
     address, hierarchy = addition.address, addition.hierarchy
     if any(use.is_managed for use in uses.values()):
         return None
     objects = {managed.name for resource in hierarchy.resources for managed in resource.touches}
-    for node, use in uses.items():
-        if use.kept_for == hierarchy.name or any(f"unit {unit}" in objects for unit in use.kept_units):
-            return None
-        if use.kept_for:
+    kept = {node: use for node, use in uses.items() if use.kept_for}
+    for node, use in kept.items():
+        if use.kept_for != hierarchy.name and objects.isdisjoint(f"unit {unit}" for unit in use.kept_units):
             return message("address-kept", address=address, name=use.kept_for, node=node)
-    holders = [node for node, use in uses.items() if use.is_local]
-    if any(node in first_nodes for node in holders):
-        return None
-    if holders:
-        return message("address-on-node", address=address, node=holders[0])
+    if holders := [node for node, use in uses.items() if use.is_local]:
+        # On these nodes, the address is the application's own, which the hierarchy adopts.
+        homes = {owner} if owner else {hierarchy.nodes[0], me, *kept}.intersection(hierarchy.nodes)
+        is_adopted = any(node in homes for node in holders)
+        return None if is_adopted else message("address-on-node", address=address, node=holders[0])
     for use in uses.values():
         if use.mac:
             return message("mistake-vip-in-use", mac=use.mac, address=address, device=use.device)
+    return None
+
+
+def _describe_failed_probe(address: str, uses: Iterable[AddressUse]) -> Phrase | None:
+    """Return a warning if the probe has failed on every node that has tried one."""
+    probes = [use for use in uses if use.device]
+    if probes and all(use.error for use in probes):
+        return message("address-untested", address=address, device=probes[0].device, why=probes[0].error)
     return None

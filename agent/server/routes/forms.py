@@ -13,6 +13,7 @@ from agent.api.requests.hosts import HostReport, Survey
 from agent.api.transport.responses import HttpError, decode, to_json
 from agent.config.forms import Draft, Form, FormField, FormRequest
 from agent.config.toml.editor import ConfigEditError
+from agent.core.text.phrases import Phrase
 from agent.guided.hosts.service import HostService
 from agent.server.openapi import Guard, Operation, console_get, console_post
 from agent.server.routes.config import read_config_body, read_overrides
@@ -70,7 +71,7 @@ class FormEndpoints:
         draft = await self._run(lambda: form.submit(active, running, region))
         if not draft.errors and (keys := form.find_entered_addresses()):
             found = await self._reports.find_taken_addresses(draft.text, allow)
-            if taken := {keys[view.address]: view.phrase for view in found if view.address in keys}:
+            if taken := {keys[view.address]: Phrase(view.phrase) for view in found if view.address in keys}:
                 draft = form.reject_taken(taken)
         return to_json(draft)
 
