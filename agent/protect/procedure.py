@@ -39,7 +39,7 @@ from agent.protect.clients.outside_clients import OutsideClients
 from agent.protect.cluster import Cluster, Plan, RejectedError
 from agent.protect.data import backups, database, storage
 from agent.protect.data.migration import Journal, Migration, describe_originals, journal_path, load_journal
-from agent.protect.inspection import advice, jobs, preflight, trial
+from agent.protect.inspection import advice, jobs, left_behind, preflight, trial
 from agent.protect.inspection.discovery import Discovery
 from agent.protect.inspection.engines import ENGINES
 from agent.protect.inspection.source_check import require_plausible_source
@@ -212,6 +212,7 @@ class Procedure:
                 self._storage.require_usable_disk(sum(usage.size for usage in usages.values()))
                 self._findings += preflight.require_movable_data(application, usages, reports)
                 self._findings += jobs.require_guarded_jobs(cluster, application, self._all_nodes)
+            self._findings += left_behind.require_none(cluster, application, self._data)
         text = self._storage.tables if self._storage and not self._storage.is_configured else ""
         text += self._unit_tables() + address_tables
         cluster.validate(

@@ -19,6 +19,7 @@ from agent.readiness.essentials.owner import HostEssentials
 from agent.readiness.essentials.standby import EssentialsCheck
 from agent.readiness.essentials.used_owner import UsedPathsServer
 from agent.readiness.essentials.used_standby import UsedPathsCheck
+from agent.readiness.left_behind.search import DataSearch, Setup
 from recovery_kits.contract import ProvidesStorage, Run, Same
 
 
@@ -58,6 +59,13 @@ class ApplicationFiles:
             may_differ=may_differ,
             uses=uses,
         )
+        self.data = DataSearch(
+            node.state.me,
+            run,
+            lambda name: Setup(node.state.cluster, kits(), [*may_differ(name), *unverified_paths(name)]),
+        )
+        self.needs.hazards.on_owner += [self.data.find_local_storage, self.data.find_state]
+        self.needs.identify_storage = self.data.identify_storage
         self.history = FileHistory(node, rpc, self.needs.scope, state_dir)
         self.needs.list_agreed = self.history.list_agreed
         self.differences = DifferenceFinder(node, self.needs, self.facts, self.upgrades, history=self.history)

@@ -17,6 +17,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from itertools import chain, starmap
 from pathlib import Path
 from typing import NamedTuple
@@ -387,7 +388,8 @@ class Readiness:
             owner, name, needs.selinux, scope=self.needs.scope(name)
         )
         found += [(SELINUX, finding) for finding in of_selinux]
-        found += needs.hazards
+        compare_storage = partial(self.application_files.data.compare_storage, needs.storage, owner)
+        found += [*needs.hazards, *await find_hazards([compare_storage], name, self.needs.scope(name))]
         if needs.extended_lease_ms:
             found.append((DELAY, _delay(owner, needs.extended_lease_ms)))
         return found, needs

@@ -18,6 +18,7 @@ from agent.api.errors import ApiError
 from agent.api.reports import StatusReport
 from agent.cli.common.database_directories import find_uncreated_directories
 from agent.cli.common.derived_settings import describe_new_defaults
+from agent.cli.common.left_behind import describe_left_behind
 from agent.config.model import Config
 from agent.core.model import Resource
 from agent.server.views.upgrade_plan import parse_release
@@ -71,7 +72,9 @@ def find_upgrade_warnings(config: Config, socket: Path) -> list[Finding]:
     return [found for action in actions if not action.is_due_afterwards for found in action.find(config)]
 
 
-def find_behaviour_changes(config: Config, actions: Iterable[RequiredAction]) -> Iterator[Finding]:
+def find_behaviour_changes(
+    config: Config, status: StatusReport, actions: Iterable[RequiredAction]
+) -> Iterator[Finding]:
     """Yield what release 0.8.0 changes for an unchanged configuration, if its `actions` are yet to come."""
     if not any(action.release == _V8 and not action.is_due_afterwards for action in actions):
         return
@@ -88,6 +91,7 @@ def find_behaviour_changes(config: Config, actions: Iterable[RequiredAction]) ->
         f"{page('CHANGELOG.md')}",
     )
     yield from describe_new_defaults(config)
+    yield from describe_left_behind(config, status)
     yield from _finding(
         _of_kit(config, "mirror", lambda mirror: mirror.fast_resync),
         "fast_resync loses its effect, so {} will resync whole chunks if its bitmap is coarse. The package "

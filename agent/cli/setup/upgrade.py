@@ -107,7 +107,7 @@ def _upgrade_warnings(status: StatusReport, active: ConfigReport, package: str) 
             *lines,
             "The required actions cannot be checked. Run this command as root on the newest node.",
         ]
-    for finding in find_behaviour_changes(config, actions):
+    for finding in find_behaviour_changes(config, status, actions):
         lines.append(f"Changed behaviour: {_describe(finding)}")
     for action in sorted(actions, key=lambda action: action.is_due_afterwards):
         when = "After every node has" if action.is_due_afterwards else "Before you install"

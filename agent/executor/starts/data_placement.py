@@ -86,6 +86,21 @@ class StorageMap:
                 )
         return placement
 
+    def check_source(self) -> Placement:
+        """Check the source of the resource itself, which provides storage.
+
+        The result's `shared` has the resource even if a dependency may bring its source.
+        """
+        placement, storage = Placement(), self._storage[self._tag]
+        if storage.source is None:
+            placement.shared.add(self._tag)
+        elif self._moves(resolve(storage.source)):
+            pass  # The resource that provides the source has a check of its own.
+        elif fault := self._find_source_fault(self._tag, placement.shared):
+            problem = message("shortfall-data", kind="the directory", item=str(storage.root), fault=fault[0])
+            placement.findings.append(own_finding(problem, fault[1]))
+        return placement
+
     def on_standby(self, path: Path) -> Path | None:
         """Return the path under which a standby can inspect a file, or None if the file moves to it."""
         real = resolve(path)
@@ -120,9 +135,12 @@ class StorageMap:
         if provider not in self._dependencies:
             fault = message("data-unrelated", name=provider, tag=self._tag)
             return fault, f"put {provider} in the same hierarchy, and add it to `depends_on` of {self._tag}"
-        storage, below = self._storage[provider], predecessors_of(self._cluster, provider)
-        if storage.volatile:
+        if self._storage[provider].volatile:
             return message("data-in-memory", name=provider), move
+        return self._find_source_fault(provider, shared)
+
+    def _find_source_fault(self, provider: Tag, shared: set[Tag]) -> tuple[Phrase, str] | None:
+        storage, below = self._storage[provider], predecessors_of(self._cluster, provider)
         if storage.source is None:
             if not any("disks" in self._kits[other].brings for other in below):
                 shared.add(provider)

@@ -70,6 +70,7 @@ class OwnerNeeds(msgspec.Struct, frozen=True, omit_defaults=True):
     copies: Copies | None = None  # None if no directory was listed
     # These are not among the `expectations`, for which a standby of 0.7.0 would prevent a return.
     hazards: list[Hazard] = msgspec.field(default_factory=list)
+    storage: dict[str, str] = msgspec.field(default_factory=dict)  # what a standby must see, by filesystem
     # The entries that the owner's units and packages declare. They count like those of `compare`.
     declared: list[str] = msgspec.field(default_factory=list)
 
@@ -119,6 +120,10 @@ class NeedsCollector:
         self._read_backups = dict[str, list[str]]()
         self.selinux = SelinuxCheck(node, rpc)
         self.hazards = HazardSearches()
+        # Returns the identity of each filesystem that no resource brings to a standby.
+        self.identify_storage: Callable[[HierarchyId], Awaitable[dict[str, str]]] = lambda _: asyncio.sleep(
+            0, {}
+        )
         rpc.register(GET_NEEDS, self._handle_needs_request)
 
     def tags(self, name: str) -> list[Tag]:
@@ -213,10 +218,15 @@ class NeedsCollector:
 
     async def _handle_needs_request(self, name: str) -> OwnerNeeds:
         """Handle a standby's request for everything that it needs to take over the hierarchy `name`."""
-        needs, hazards = await asyncio.gather(
-            self._collect(name), find_hazards(self.hazards.on_owner, HierarchyId(name), self.scope(name))
+        hierarchy = HierarchyId(name)
+        needs, hazards, storage = await asyncio.gather(
+            self._collect(name),
+            find_hazards(self.hazards.on_owner, hierarchy, self.scope(name)),
+            self.identify_storage(hierarchy),
         )
-        return msgspec.structs.replace(needs, hazards=hazards)
+        verified = {tag for expected in needs.expectations.values() for tag in expected.storage}
+        storage = {tag: identity for tag, identity in storage.items() if tag not in verified}
+        return msgspec.structs.replace(needs, hazards=hazards, storage=storage)
 
     async def _collect(self, name: str) -> OwnerNeeds:
         cluster, kits, hierarchy = self._node.state.cluster, self._kits(), HierarchyId(name)

@@ -59,6 +59,16 @@ def is_code(path: str) -> bool:
     return bool(_CODE.fullmatch(path))
 
 
+def is_page(path: str) -> bool:
+    """Return whether a file's name marks it as a web page or a template."""
+    return bool(_PAGES.fullmatch(path))
+
+
+def is_program(name: str, status: os.stat_result) -> bool:
+    """Return whether a file is an executable whose name has no suffix."""
+    return stat.S_ISREG(status.st_mode) and bool(status.st_mode & stat.S_IXUSR) and "." not in name
+
+
 def holds_code(path: str) -> bool:
     """Return whether a file is a ZIP archive with code among its last entries. May raise OSError."""
     with user_paths.open_file(path) as file:
@@ -129,10 +139,9 @@ def _list_code(tree: CodeTree, scope: Scope, packaged: Collection[str]) -> list[
             raise OSError(errno.E2BIG, f"it has more than {MAX_ENTRIES} files", tree.root)
         with suppress(FileNotFoundError):
             status = entry.stat(follow_symlinks=False)
-            is_program = stat.S_ISREG(status.st_mode) and status.st_mode & 0o100 and "." not in entry.name
-            is_page = tree.has_pages and _PAGES.fullmatch(entry.name)
-            is_named = stat.S_ISREG(status.st_mode) and (is_code(entry.name) or is_page)
-            if (is_program or is_named) and entry.path not in packaged:
+            has_name = is_code(entry.name) or (tree.has_pages and is_page(entry.name))
+            is_named = stat.S_ISREG(status.st_mode) and has_name
+            if (is_program(entry.name, status) or is_named) and entry.path not in packaged:
                 files.append((entry.path, status))
     return sorted(files, key=lambda file: file[0])
 

@@ -29,6 +29,10 @@ _UNPACKED = (".war", ".ear")  # A server unpacks these archives beside themselve
 _VERSION = re.compile(r"[-_.]?\d+")
 _SCRATCH = re.compile(r"^/(dev|proc|sys)/|/(\.?caches?|te?mp|logs?)/")
 _BYPRODUCT = re.compile(r"^/run/|\.(cache|te?mp|pid|lock|log([.-]\d[^/]*)?)$")
+_TRANSIENT = re.compile(
+    r"^/run/|/(run|locks?|sessions?)/"
+    r"|(cache|(?<![a-z])(logs?|te?mp|pid|locks?|lck|sock(et)?|shm|prng)(?![a-z])|\.out$)[^/]*$"
+)
 
 
 class Observation(msgspec.Struct, frozen=True, kw_only=True):
@@ -117,6 +121,14 @@ def find_archive(file: Path) -> str:
 def is_scratch(path: str) -> bool:
     """Return whether a file lies in a directory for temporary files, caches or logs."""
     return "/__pycache__/" in path or (not is_distributed(path) and bool(_SCRATCH.search(path)))
+
+
+def is_transient(path: str) -> bool:
+    """Return whether a path is named like a cache, a log, a socket, a lock or a temporary file.
+
+    One word in the name of a file is enough, but a directory needs its whole name. End a directory with "/".
+    """
+    return is_scratch(path) or bool(_TRANSIENT.search(path))
 
 
 def is_byproduct(path: str) -> bool:

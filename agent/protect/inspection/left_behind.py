@@ -1,0 +1,73 @@
+"""Refuses to protect an application whose data would stay behind, unless the operator accepts that."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from pathlib import Path
+
+from agent.api.requests.hosts import HostError
+from agent.core.text.phrases import message
+from agent.guided.hosts.mirror_setup import mount_point
+from agent.guided.hosts.system import run_async
+from agent.guided.steps import StepError
+from agent.protect.cluster import Cluster
+from agent.protect.inspection.advice import list_mount_points
+from agent.protect.inspection.application import Application
+from agent.readiness.comparison.scope import Scope
+from agent.readiness.left_behind.search import describe_volume_remedy, may_mount
+from agent.readiness.left_behind.units import LeftBehind, StateSearch
+from agent.system.blocking import DiskRunner
+from agent.system.text import shell_word
+from agent.terminal.sentences import Sentence
+from recovery_kits.systemd.unit import QUERY_ERRORS
+
+DISK_TIMEOUT_S = 60.0
+
+
+def require_none(cluster: Cluster, application: Application, new_data: Collection[str]) -> list[str]:
+    """Raise StepError if the new units keep data outside the storage. Return a note if that is unknown."""
+    try:
+        found = asyncio.run(_find(cluster, application, new_data))
+    except (HostError, *QUERY_ERRORS) as error:
+        return [Sentence(message("note-state-unknown", name=application.name, why=str(error)))]
+    if found.volumes:
+        path = found.volumes[0]
+        cli = f"in the unit, {describe_volume_remedy(path)}; or add --accept {shell_word(path)}"
+        hint = Sentence(message("hint-volume", place=path), cli=cli)
+        raise StepError(Sentence(message("shortfall-volume", item=path)), hint, field="units")
+    if not found.state:
+        return []
+    paths = list(dict.fromkeys(str(state.path) for state in found.state))
+    directories = list(dict.fromkeys(str(state.directory) for state in found.state))
+    has_mirror = cluster.options.mirror or f"{application.name}-mirror" in cluster.tags(application.name)
+    data = " ".join(f"--data {shell_word(directory)}" for directory in directories)
+    accept = " ".join(f"--accept {shell_word(path)}" for path in paths)
+    cli = (
+        f"to replicate it, add {data}{'' if has_mirror else ' --mirror DISK'}; "
+        f"if each node may keep its own, add {accept}"
+    )
+    text = message("mistake-state", name=application.name, paths=paths, item=str(found.state[0].example))
+    raise StepError(Sentence(text), Sentence(message("hint-state", paths=directories), cli=cli), field="data")
+
+
+async def _find(cluster: Cluster, application: Application, new_data: Collection[str]) -> LeftBehind:
+    name = application.name
+    table = cluster.hierarchy(name) or {}
+    accepted = [*table.get("may_differ", ()), *table.get("unverified_paths", ()), *cluster.options.accept]
+    moving = [*map(Path, new_data), *list_mount_points(cluster, name), mount_point(name)]
+    resources = table.get("resource", {}).values()
+    units = [*application.unit_names, *(resource.get("unit", "") for resource in resources)]
+    mounts = cluster.resources("filesystem")
+    search = StateSearch(
+        run=run_async,
+        disk=DiskRunner(DISK_TIMEOUT_S),
+        scope=Scope(list(map(Path, accepted)), moving),
+        other_storage=[Path(keys["mount_point"]) for _, _, keys in mounts if "mount_point" in keys],
+        has_mounting_script=may_mount([resource.get("kit", "") for resource in resources], units),
+    )
+    # The kit of a database knows where its data is.
+    found = [await search.in_unit(unit.name) for unit in application.units if not unit.server]
+    return LeftBehind(
+        [state for item in found for state in item.state], [path for item in found for path in item.volumes]
+    )

@@ -1,0 +1,183 @@
+"""Reports the data of a hierarchy that would stay behind, as hazards of the readiness check."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from agent.api.reports.readiness_checks import CheckId
+from agent.core.ids import HierarchyId, NodeId, Tag
+from agent.core.model import Cluster
+from agent.core.text.phrases import message
+from agent.executor.checks.check_runner import own_finding
+from agent.executor.starts.data_placement import Placement, StorageMap
+from agent.executor.starts.preflight import predecessors_of
+from agent.readiness.comparison.hazards import SEARCH_TIMEOUT_S, Hazard
+from agent.readiness.comparison.scope import Scope
+from agent.readiness.essentials.observations import is_transient
+from agent.readiness.left_behind.devices import is_absent, is_brought
+from agent.readiness.left_behind.units import LeftBehind, StateSearch
+from agent.system.blocking import DiskRunner
+from agent.system.text import shell_word
+from recovery_kits.contract import Finding, Kit, KitError, ProvidesStorage, Run
+
+DISK_TIMEOUT_S = 10.0
+MAX_REPORTED = 5  # The limit for one resource.
+EXAMINED_KITS = ("filesystem", "systemd", "container")
+SCRIPT_KITS = ("generic", "ocf")
+
+
+class Setup(NamedTuple):
+    """The configuration that a search needs."""
+
+    cluster: Cluster
+    kits: Mapping[Tag, Kit[Any]]
+    accepted: Sequence[Path]  # The hierarchy's `may_differ` and `unverified_paths`.
+
+
+class DataSearch:
+    """Examines this host for the hierarchies that `setup_of` describes."""
+
+    def __init__(self, me: NodeId, run: Run, setup_of: Callable[[HierarchyId], Setup]) -> None:
+        self._me = me
+        self._run = run
+        self._setup_of = setup_of
+        self._disk = DiskRunner(DISK_TIMEOUT_S)
+
+    async def find_state(self, name: HierarchyId) -> list[Hazard]:
+        """Return the state and the volumes of units and containers. May raise one of `QUERY_ERRORS`."""
+        setup = self._setup_of(name)
+        kits = _kits_of(setup, name)
+        own = [kit.storage().root for kit in kits.values() if isinstance(kit, ProvidesStorage)]
+        roots = [kit.storage().root for kit in setup.kits.values() if isinstance(kit, ProvidesStorage)]
+        units = {tag: kit.parameters.unit for tag, kit in kits.items() if kit.kind == "systemd"}
+        search = StateSearch(
+            run=self._run,
+            disk=self._disk,
+            scope=Scope(setup.accepted, own),
+            other_storage=roots,
+            has_mounting_script=may_mount([kit.kind for kit in kits.values()], list(units.values())),
+        )
+        found = {tag: await search.in_unit(unit) for tag, unit in units.items()}
+        for tag, kit in kits.items():
+            if kit.kind == "container":
+                found[tag] = await search.in_container(kit.parameters.engine, kit.parameters.name)
+        # Several units may write to one directory.
+        unique = {
+            hazard[1].path: hazard
+            for tag in reversed(found)
+            for hazard in self._describe(name, tag, found[tag])
+        }
+        return sorted(unique.values(), key=lambda hazard: hazard[1].path)
+
+    async def find_local_storage(self, name: HierarchyId) -> list[Hazard]:
+        """Return the filesystems whose source is certain to stay on this host. May raise OSError."""
+        return [
+            _hazard(name, tag, finding, root)
+            for tag, (root, placement) in (await self._place_storage(name)).items()
+            for finding in placement.findings
+        ]
+
+    async def list_unbrought_storage(self, name: HierarchyId) -> dict[Tag, Path]:
+        """Return the filesystems that follow only if all nodes see the same storage. May raise OSError."""
+        cluster, kits, _ = self._setup_of(name)
+        unbrought = dict[Tag, Path]()
+        for tag, (root, placement) in (await self._place_storage(name)).items():
+            earlier = {other: kits[other] for other in predecessors_of(cluster, tag)}
+            if placement.shared and not await is_brought(kits[tag], earlier, self._run, self._disk):
+                unbrought[tag] = root
+        return unbrought
+
+    async def identify_storage(self, name: HierarchyId) -> dict[str, str]:
+        """Return, on the owner, the identity of each filesystem that a standby must see as well."""
+        kits = self._setup_of(name).kits
+        with suppress(OSError):  # This includes the timeout. The kit's own check reports a disk that hangs.
+            async with asyncio.timeout(SEARCH_TIMEOUT_S):
+                return await self._identify(kits, list(await self.list_unbrought_storage(name)))
+        return {}
+
+    async def compare_storage(
+        self, theirs: Mapping[str, str], owner: NodeId, name: HierarchyId
+    ) -> list[Hazard]:
+        """Return, on a standby, the filesystems that would show other files than on the owner."""
+        kits = self._setup_of(name).kits
+        hazards = list[Hazard]()
+        for tag, ours in (await self._identify(kits, list(theirs))).items():
+            kit = kits[Tag(tag)]
+            if ours != theirs[tag] and isinstance(kit, ProvidesStorage):
+                problem = message("shortfall-storage", tag=tag, ours=ours, theirs=theirs[tag], owner=owner)
+                remedy = f"put {tag} on a mirror, an EBS volume or storage that both nodes share"
+                hazards.append(_hazard(name, tag, own_finding(problem, remedy), kit.storage().root))
+        return hazards
+
+    async def _identify(self, kits: Mapping[Tag, Kit[Any]], tags: Sequence[str]) -> dict[str, str]:
+        """Return the identities of the filesystems whose source this node can see.
+
+        A source that is missing either arrives with a takeover, or fails the kit's own validation.
+        """
+        identities = dict[str, str]()
+        for tag in map(Tag, tags):
+            if tag not in kits or await is_absent(kits[tag], self._run):
+                continue
+            if isinstance(kit := kits[tag], ProvidesStorage):
+                with suppress(KitError):
+                    identities[tag] = await kit.storage_identity()
+        return identities
+
+    async def _place_storage(self, name: HierarchyId) -> dict[Tag, tuple[Path, Placement]]:
+        """Return the mount point and the placement of each filesystem that may hold a hierarchy's data."""
+        setup = self._setup_of(name)
+        placed = dict[Tag, tuple[Path, Placement]]()
+        for tag, kit in _kits_of(setup, name).items():
+            if not isinstance(kit, ProvidesStorage):
+                continue
+            storage = kit.storage()
+            if storage.volatile or storage.read_only or is_transient(f"{storage.root}/"):
+                continue
+            if not Scope(setup.accepted).accepts(str(storage.root)):
+                placed[tag] = storage.root, await self._disk.run(partial(_check_source, setup, tag))
+        return placed
+
+    def _describe(self, name: HierarchyId, tag: Tag, found: LeftBehind) -> Iterator[Hazard]:
+        for state in found.state[:MAX_REPORTED]:
+            remedy = (
+                f"it holds {state.example}; replicate {state.directory} with `kage protect --data` or a "
+                "`filesystem` resource"
+            )
+            problem = message("shortfall-state", item=str(state.path), node=self._me)
+            yield _hazard(name, tag, own_finding(problem, remedy), state.path)
+        for path in found.volumes[:MAX_REPORTED]:
+            finding = own_finding(message("shortfall-volume", item=path), describe_volume_remedy(path))
+            yield _hazard(name, tag, finding, path)
+
+
+def may_mount(kinds: Sequence[str], units: Sequence[str]) -> bool:
+    """Return whether a hierarchy with these kits and units may mount storage without a `filesystem`."""
+    return any(kind in SCRIPT_KITS for kind in kinds) or any(unit.endswith(".mount") for unit in units)
+
+
+def describe_volume_remedy(path: str) -> str:
+    """Return the remedy for a container's anonymous volume."""
+    return f"add `--volume DIRECTORY:{path}` with a replicated directory, or `--tmpfs {path}`"
+
+
+def _kits_of(setup: Setup, name: HierarchyId) -> dict[Tag, Kit[Any]]:
+    tags = (
+        resource.tag for spec in setup.cluster.hierarchies if spec.name == name for resource in spec.resources
+    )
+    return {tag: setup.kits[tag] for tag in tags if tag in setup.kits}
+
+
+def _check_source(setup: Setup, tag: Tag) -> Placement:
+    return StorageMap(setup.cluster, setup.kits, tag, ()).check_source()
+
+
+def _hazard(name: str, about: str, finding: Finding, path: Path | str) -> Hazard:
+    command = f"kage ready {name} --accept {shell_word(path)}"
+    remedy = f"{finding.remedy}; if the service does not need this data after a move, run `{command}`"
+    return about, replace(finding, remedy=remedy, path=str(path), code=CheckId.DATA_STAYS_BEHIND)

@@ -1,0 +1,137 @@
+"""Finds the state that a systemd unit or a container keeps on this host."""
+
+from __future__ import annotations
+
+import pwd
+import re
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+
+from agent.readiness.comparison.discovery import MAX_PROCESSES, read_properties
+from agent.readiness.comparison.scope import Scope, is_distributed
+from agent.readiness.essentials import holdings
+from agent.readiness.essentials.units import PROPERTIES, shares_root
+from agent.readiness.left_behind.containers import find_volumes
+from agent.readiness.left_behind.state import HostFiles, Place, State, Writer
+from agent.system.blocking import DiskRunner
+from agent.system.processes import procfs
+from agent.system.systemd.unit_properties import Properties, has_own_root, parse_commands, split_list
+from recovery_kits.contract import Run
+from recovery_kits.systemd.unit import query_unit
+
+MAX_PLACES = 50
+STATE_ROOT = Path("/var/lib")
+NOBODY = 65_534  # Unrelated programs share this user, so its files say nothing about one of them.
+_PROPERTIES = ("Id", "Environment", *PROPERTIES, *holdings.PROPERTIES)
+_NAMED_PATH = re.compile(r"(?<=[\s=])/[\w./@+-]+")
+_CONTAINER = re.compile(r"\b(podman|docker)(?: container)? run\b.*? --name[= ]([A-Za-z0-9][\w.-]*)")
+
+
+@dataclass
+class LeftBehind:
+    """The data of an application that would stay behind."""
+
+    state: list[State] = field(default_factory=list)
+    volumes: list[str] = field(default_factory=list)  # The paths of a container's anonymous volumes.
+
+
+@dataclass(frozen=True, kw_only=True)
+class StateSearch:
+    """The search for one hierarchy. Its methods may raise one of `QUERY_ERRORS`."""
+
+    run: Run
+    disk: DiskRunner
+    scope: Scope  # The accepted paths, and the hierarchy's storage.
+    other_storage: Collection[Path] = ()  # The storage of other hierarchies, which may share a user.
+    has_mounting_script: bool = False  # A resource other than a `filesystem` may mount the storage.
+
+    async def in_unit(self, name: str) -> LeftBehind:
+        """Return what a unit, with the services that it wraps or triggers, would leave behind."""
+        status = await query_unit(self.run, name)
+        found = LeftBehind()
+        for unit in dict.fromkeys([name, *status.members, *status.activates]):
+            if not unit.endswith(".service"):
+                continue
+            properties = await read_properties(self.run, unit, _PROPERTIES)
+            pids = await self.disk.run((status if unit == name else await query_unit(self.run, unit)).pids)
+            found.state += await self.disk.run(partial(self._search_unit, properties, pids[:MAX_PROCESSES]))
+            container = _CONTAINER.search(properties["ExecStart"])
+            if container and pids and properties["User"] in {"", "root"}:
+                inner = await self.in_container(container[1], container[2])
+                found.state += inner.state
+                found.volumes += inner.volumes
+        return LeftBehind(list({state.path: state for state in found.state}.values()), found.volumes)
+
+    async def in_container(self, engine: str, name: str) -> LeftBehind:
+        """Return what a container of root would leave behind, or nothing if it does not exist."""
+        volumes = await find_volumes(self.run, engine, name)
+        state = await self.disk.run(lambda: self._host_files().find_state(Writer(), volumes.places))
+        return LeftBehind(state, [path for path in volumes.anonymous if not self.scope.accepts(path)])
+
+    def _host_files(self) -> HostFiles:
+        return HostFiles(self.scope, has_mounting_script=self.has_mounting_script)
+
+    def _search_unit(self, properties: Properties, pids: Sequence[int]) -> list[State]:
+        files = self._host_files()
+        held = holdings.find_holdings(properties, pids)
+        pids = list(filter(shares_root, pids))
+        uids = _find_uids(properties, pids)
+        names = split_list(properties["StateDirectory"])
+        declared = [Place(STATE_ROOT / name.partition(":")[0]) for name in names]
+        # systemd gives the unit its whole state directory, whichever user a file seems to have.
+        found = files.find_state(Writer(), declared)
+        places = [] if has_own_root(properties) else list(_list_places(properties, pids, is_root=not uids))
+        if owners := uids - {NOBODY}:
+            directories = files.find_directories(owners, _find_gids(owners), self.other_storage)
+            places += map(Place, directories)
+        writer = Writer(uids=uids or None, started_at=held.started_at)
+        further = files.find_state(writer, list(dict.fromkeys(places))[:MAX_PLACES], held.kept)
+        return found + [
+            state for state in further if not any(state.path.is_relative_to(other.path) for other in found)
+        ]
+
+
+def _list_places(properties: Properties, pids: Sequence[int], *, is_root: bool) -> Iterator[Place]:
+    """Yield the paths that a unit's settings or its processes name."""
+    working = {properties["WorkingDirectory"].lstrip("!-")}
+    for pid in pids:
+        with suppress(OSError):  # The process has exited.
+            working.add(procfs.read_link(pid, "cwd"))
+    for path in sorted(working):
+        if path.startswith("/"):
+            yield Place(Path(path), is_working_directory=True)
+    for path in split_list(properties["ReadWritePaths"]):
+        yield Place(Path(path.lstrip("+-")))
+    # No owner marks the files of root. A packaged daemon declares its state, or else keeps it open.
+    if is_root and is_distributed(properties["FragmentPath"]):
+        return
+    name = re.split(r"@|\.service$", properties["Id"])[0]
+    yield Place(STATE_ROOT / name)
+    arguments = (command.arguments for command in parse_commands(properties, "ExecStart"))
+    # The arguments of a container name paths inside it. Its mounts are inspected instead.
+    if not _CONTAINER.search(properties["ExecStart"]):
+        for path in _NAMED_PATH.findall(" ".join([*arguments, properties["Environment"]])):
+            yield Place(Path(path), is_own=False)
+
+
+def _find_uids(properties: Properties, pids: Sequence[int]) -> set[int]:
+    """Return the unprivileged users of a unit, also if it is stopped."""
+    user = properties["User"]
+    uids = {int(user)} if user.isdecimal() else set()
+    with suppress(KeyError):
+        uids.add(pwd.getpwnam(user).pw_uid)
+    for pid in pids:
+        with suppress(OSError):  # The process has exited.
+            uids.add(procfs.read_uids(pid)[1])
+    return uids - {0}
+
+
+def _find_gids(uids: Collection[int]) -> set[int]:
+    gids = set[int]()
+    for uid in uids:
+        with suppress(KeyError):
+            gids.add(pwd.getpwuid(uid).pw_gid)
+    return gids - {0, NOBODY}

@@ -1,0 +1,154 @@
+"""Tests which files count as state that stays behind."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from agent.readiness.comparison.scope import Scope
+from agent.readiness.essentials.observations import is_transient
+from agent.readiness.left_behind import state
+from agent.readiness.left_behind.state import HostFiles, Place, Writer
+from recovery_kits.filesystem.mounts import Mount
+from tests.readiness.left_behind.host import relocate, write
+
+STARTED_AT = 2_000.0
+USER = Writer(uids={os.geteuid()}, started_at=STARTED_AT)
+ROOT_USER = Writer(started_at=STARTED_AT)
+
+
+@pytest.fixture
+def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    relocate(tmp_path, monkeypatch)
+    return tmp_path
+
+
+def find(root: Path, place: str, writer: Writer = USER, files: HostFiles | None = None, **signs) -> list[str]:
+    found = (files or HostFiles(Scope())).find_state(writer, [Place(root / place, **signs)])
+    return [str(item.path.relative_to(root)) for item in found]
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        *("/var/cache/nginx/0/a1", "/var/log/app/current", "/tmp/a", "/run/app/state", "/var/lib/app/tmp/a"),
+        *(
+            "/var/lib/app/access_log",
+            "/var/lib/app/app.log.2.gz",
+            "/var/lib/app/master.lock",
+            "/opt/a/nohup.out",
+        ),
+        *(
+            "/var/lib/app/smtp_scache.db",
+            "/var/lib/app/prng_exch",
+            "/var/lib/php/sessions/sess_1",
+            "/srv/a/pid",
+        ),
+    ],
+)
+def test_cache_log_or_temporary_file_is_transient(path: str) -> None:
+    assert is_transient(path)
+
+
+@pytest.mark.parametrize(
+    "path", ["/srv/blog/catalog.db", "/var/lib/kafka-logs/0.index", "/var/lib/memcachedb/a", "/srv/a/blocks"]
+)
+def test_word_inside_another_name_does_not_make_data_transient(path: str) -> None:
+    assert not is_transient(path)
+
+
+@pytest.mark.parametrize(
+    ("place", "names", "writer", "expected"),
+    [
+        ("var/lib/redis", ["dump.rdb"], USER, ["var/lib/redis"]),
+        ("var/lib/app", ["a/b/values"], ROOT_USER, ["var/lib/app"]),
+        ("var/lib/app", ["values"], Writer(uids={os.geteuid() + 1}), []),
+        ("var/lib/app", ["cache/a", "app.log", "app.pid", ".bash_history", "app.conf", "site.key"], USER, []),
+        ("var/lib/app", ["data.before-kagemusha/a", "data.bak/a"], USER, []),
+        (
+            "var/lib/tomcat",
+            ["webapps/a.war", "webapps/a/WEB-INF/web.xml", "webapps/ROOT/index.html"],
+            USER,
+            [],
+        ),
+        ("etc/redis", ["state"], USER, []),
+        ("var/lib", ["other/values"], ROOT_USER, []),
+        ("srv/share", ["letter.odt"], USER, ["srv/share"]),
+        ("srv/share", ["letter.odt"], ROOT_USER, []),
+        ("srv/redis", ["dump.rdb"], ROOT_USER, ["srv/redis"]),
+        ("var/www/html", ["index.html", "logo.png"], USER, []),
+        (
+            "var/www/blog",
+            ["index.php", "logo.png", "content/uploads/a.png"],
+            USER,
+            ["var/www/blog/content/uploads"],
+        ),
+        ("opt/app", ["app.py", "README.md", "node_modules/a/data/table.json"], USER, []),
+        ("opt/app", ["app.py", "db.sqlite3"], ROOT_USER, ["opt/app/db.sqlite3"]),
+    ],
+)
+def test_only_what_the_application_has_written_is_state(root, place, names, writer, expected) -> None:
+    write(root / place, *names, changed_at=STARTED_AT - 1)
+    assert find(root, place, writer) == expected
+
+
+def test_file_beside_code_is_state_if_it_alone_has_changed_since_the_start(root: Path) -> None:
+    write(root, "opt/app/app.py", changed_at=STARTED_AT - 1)
+    write(root, "opt/app/values", changed_at=STARTED_AT + 1)
+    assert find(root, "opt/app", ROOT_USER, is_working_directory=True) == ["opt/app/values"]
+    write(root, "opt/app/app.py", changed_at=STARTED_AT + 2)
+    assert find(root, "opt/app", ROOT_USER, is_working_directory=True) == []
+
+
+def test_input_that_a_unit_of_root_only_names_is_no_state(root: Path) -> None:
+    write(root, "var/lib/GeoIP/cities.mmdb", changed_at=STARTED_AT - 1)
+    assert find(root, "var/lib/GeoIP", ROOT_USER, is_own=False) == []
+
+
+def test_open_file_is_state_wherever_it_lies_unless_it_is_empty_or_transient(root: Path) -> None:
+    names = ["var/lib/samba/a.tdb", "opt/app/journal", "opt/app/app.log", "var/lib/containers/storage/db.sql"]
+    write(root, *names)
+    (root / "opt/app/busy").touch()
+    opened = [str(root / name) for name in (*names, "opt/app/busy", "opt/app/closed")]
+    found = HostFiles(Scope()).find_state(USER, [], opened)
+    assert [item.path for item in found] == [root / "opt/app/journal", root / "var/lib/samba"]
+
+
+def test_replicated_and_accepted_files_are_no_state_but_their_neighbors_are(root: Path) -> None:
+    write(root / "var/lib/app", "moving/a", "accepted/a")
+    (root / "var/lib/app/link").symlink_to(root / "var/lib/app/moving")
+    files = HostFiles(Scope([root / "var/lib/app/accepted"], [root / "var/lib/app/moving"]))
+    assert find(root, "var/lib/app", files=files) == []
+    write(root, "var/lib/app/queue/a")
+    assert find(root, "var/lib/app", files=files) == ["var/lib/app/queue"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "has_script", "is_at_boot", "stays"),
+    [
+        ("nfs4", False, True, False),
+        ("ext4", False, False, True),
+        ("ext4", True, False, False),
+        ("xfs", True, True, True),
+    ],
+)
+def test_mount_that_is_shared_or_made_by_a_script_follows(
+    root, monkeypatch, kind, has_script, is_at_boot, stays
+):
+    write(root, "srv/data/values")
+    mount = Mount("8:1", "/", point := str(root / "srv/data"), read_only=False, type=kind, source="disk")
+    monkeypatch.setattr(state, "read_mounts", lambda: [mount])
+    monkeypatch.setattr(state, "_list_boot_mounts", lambda: [point] * is_at_boot)
+    files = HostFiles(Scope(), has_mounting_script=has_script)
+    assert find(root, "srv/data", files=files) == ["srv/data"] * stays
+
+
+def test_directories_of_a_user_are_found_without_any_setting(root: Path) -> None:
+    write(
+        root, "var/lib/app/a", "var/lib/app.before-kagemusha/a", "var/cache/app/a", "srv/other/a", "etc/app/a"
+    )
+    files = HostFiles(Scope())
+    assert list(files.find_directories({os.geteuid()}, (), [root / "srv/other"])) == [root / "var/lib/app"]
+    assert list(files.find_directories({os.geteuid() + 1}, (), ())) == []
