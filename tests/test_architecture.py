@@ -40,6 +40,7 @@ LAYERS = {
         "agent.backups | agent.pools | agent.services",
         "agent.server | agent.provision",
         "agent.daemon | agent.console | agent.protect",
+        "agent.mock",
         "agent.cli",
     ),
     # Inside the large packages. The name "." stands for all modules that are not listed.
@@ -104,7 +105,7 @@ ALLOWED = {
 }
 AGENT, COMPOSITION_ROOT = "agent.daemon.agent", "agent.daemon"
 COMMAND_PACKAGES = tuple(
-    f"agent/{name}/" for name in ("cli", "protect", "provision", "backups", "guided", "terminal")
+    f"agent/{name}/" for name in ("cli", "protect", "provision", "backups", "guided", "terminal", "mock")
 )
 MAX_MODULES = 23  # The most modules that one directory of the agent may have.
 PURE = (
@@ -425,7 +426,7 @@ def test_commands_wait_for_agent_only_in_shared_loop(sources: dict[str, str], ag
         if "sleep" in source and sleeps_in_loop(source)
     }
     # The demo and the lab check drive whole hosts from outside.
-    commands = {name for name in found if not name.startswith(("cli/demo/", "cli/lab/"))}
+    commands = {name for name in found if not name.startswith(("cli/demo/", "cli/lab/", "mock/"))}
     assert commands == {"terminal/waiting/polling.py", *OTHER_LOOPS}, "Wait with `Waiter` from polling.py."
 
 
@@ -451,6 +452,21 @@ def test_agent_starts_threads_and_processes_only_off_the_event_loop(
 def test_agent_process_never_imports_the_terminal(agent_files: set[str]) -> None:
     assert "agent/server/main.py" in agent_files
     assert [path for path in agent_files if path.startswith(("agent/terminal/", "agent/cli/"))] == []
+
+
+def test_only_the_demo_imports_the_mock(imports_with_types: list[Import]) -> None:
+    """`kage agent` starts in `agent.cli`, so the layers alone would let the agent's process import it."""
+    importers = {edge.importer for edge in imports_with_types if is_within(edge.target, "agent.mock")}
+    assert importers
+    assert [name for name in importers if not name.startswith(("agent.mock", "agent.cli.demo"))] == []
+
+
+def test_only_the_server_of_the_mock_needs_the_extra(project_imports: list[Import]) -> None:
+    server = "agent.mock.aws.server"
+    needs = (server, "moto", "flask", "werkzeug")
+    edges = [edge for edge in project_imports if any(is_within(edge.target, name) for name in needs)]
+    assert [str(edge) for edge in edges if not is_within(edge.importer, server)] == []
+    assert [str(edge) for edge in project_imports if edge.target.startswith("mypy_boto3")] == []
 
 
 def test_only_the_command_line_imports_argparse(imports_with_types: list[Import]) -> None:

@@ -1,10 +1,6 @@
-"""A fake AWS for tests and the demo: moto with serialized calls, fault injection, a call journal and IMDSv2.
+"""A fake AWS for tests: the mock of `agent.mock.aws`, with more services, faults and a call journal."""
 
-Plain moto is not sufficient. Its conditional writes are not atomic, so two nodes can win the same lock. It
-cannot inject faults, and it treats every EC2 resource as "*" when IAM is enforced.
-"""
-
-from tests.aws_server import _models  # noqa: F401 (must be imported before moto)
+import agent.mock.aws.server  # noqa: F401 (must be imported before moto)
 from tests.aws_server.api_behavior import REAL, ApiBehavior
 from tests.aws_server.control import Control
 from tests.aws_server.faults import Call, Rule, latency, throttle

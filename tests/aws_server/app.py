@@ -10,61 +10,52 @@ Invariants:
 
 from __future__ import annotations
 
-import io
 import json
 import pickle
-import re
 import socket
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import nullcontext
 from dataclasses import asdict
-from typing import Any
 from urllib.parse import parse_qs
 
 from moto.core.models import DEFAULT_ACCOUNT_ID
 from moto.ec2.models import ec2_backends
-from moto.moto_server.werkzeug_app import DomainDispatcherApplication, create_backend_app
 from werkzeug.test import Client
 
+from agent.mock.aws.server.api import Api, Response, buffer_body, identify
+from agent.mock.aws.server.http import Control, Environ, StartResponse, control_app, reply
 from tests.aws_server.api_behavior import SETUP_KEY, ApiBehavior, StaleReads, list_rejection_code, paginate
 from tests.aws_server.cbor import CborMiddleware
 from tests.aws_server.faults import FaultPlan, Faults, Rule
-from tests.aws_server.http import Environ, StartResponse, read_body, reply, reply_json
 from tests.aws_server.iam import enforce
 from tests.aws_server.moto_patches import install
 from tests.aws_server.state_snapshot import StateSnapshot
 
 MAX_HANG_S = 300.0  # A hanging call ends after this time, at the next reset, or when the server stops.
 JSON_SERVICES = frozenset({"dynamodb", "logs", "secretsmanager", "ssm"})
-SIGNED_BY = re.compile(r"Credential=([^/]+)/\d+/[^/]+/([^/]+)/")
-Response = tuple[str, list[tuple[str, str]], bytes]  # status, headers, body
 Request = tuple[str, str, bytes]  # operation, query, body
-# Maps the body of a control request to a response that can be encoded as JSON.
-Control = Callable[[bytes], Any]
 
 
-class AwsApp:
+class AwsApp(Api):
     """A WSGI wrapper around moto that serializes calls, injects faults and records every call in a
     journal.
     """
 
     def __init__(self, controls: dict[str, Control]) -> None:
         install()
+        super().__init__()
         self.faults = Faults()
         self.stopping = threading.Event()
         self._release = threading.Event()  # Set to let the calls held by a "late" fault proceed.
         self._hang_ended = threading.Event()  # Set to end the calls held by a "hang" fault.
-        self._moto = CborMiddleware(DomainDispatcherApplication(create_backend_app))
-        self._moto_lock = threading.Lock()
+        self.moto = CborMiddleware(self.moto)
         self._resets = 0
         self._stale_reads = StaleReads()
         self._stale_snapshot: StateSnapshot | None = (
             None  # The snapshot from which calls with a "stale" fault are served.
         )
         self._throttled_pages = set[Request]()  # The page requests that have already been throttled once.
-        # A hook that is called with the operation name after moto has handled a call, in the call's thread.
-        self.applied: Callable[[str], None] = lambda _operation: None
         self._controls = controls | {
             "/_test/faults": self._faults,
             "/_test/journal": lambda _body: [asdict(call) for call in self.faults.journal()],
@@ -78,11 +69,9 @@ class AwsApp:
 
     def __call__(self, environ: Environ, start: StartResponse) -> Iterable[bytes]:
         """Handle one AWS API request, or one control request under `/_test/`."""
-        body = read_body(environ)
         if environ["PATH_INFO"].startswith("/_test/"):
-            return self._control(environ["PATH_INFO"], body, start)
-        environ |= {"wsgi.input": io.BytesIO(body), "CONTENT_LENGTH": str(len(body))}
-        environ.pop("HTTP_TRANSFER_ENCODING", None)  # `read_body` has already joined the chunks.
+            return control_app(self._controls)(environ, start)
+        body = buffer_body(environ)
         # Capture these before the call appears in the journal, because a test may react to the entry at once.
         resets, release, hang_ended = self._resets, self._release, self._hang_ended
         key, service, operation = identify(environ, body)
@@ -129,18 +118,18 @@ class AwsApp:
 
     def dump_ec2(self, region: str) -> bytes:
         """Return moto's pickled EC2 state for `region`, which `restore_ec2` can restore."""
-        with self._moto_lock:
+        with self.lock:
             return pickle.dumps(ec2_backends[DEFAULT_ACCOUNT_ID][region])
 
     def restore_ec2(self, region: str, state: bytes) -> None:
         """Replace moto's EC2 state for `region` with the result of `dump_ec2`. This takes about a
         millisecond.
         """
-        with self._moto_lock:
+        with self.lock:
             ec2_backends[DEFAULT_ACCOUNT_ID][region] = pickle.loads(state)
 
     def _mark(self) -> None:
-        with self._moto_lock:
+        with self.lock:
             self._stale_snapshot = StateSnapshot()
 
     def _behavior(self, body: bytes) -> object:
@@ -166,27 +155,12 @@ class AwsApp:
 
         Drop the connection instead if the server has been reset since the request arrived.
         """
-        heads: list[tuple[str, list[tuple[str, str]]]] = []
-
-        def start(status: str, headers: list[tuple[str, str]], _error: object = None) -> None:
-            heads.append((status, headers))
-
-        with self._moto_lock:
+        with self.lock:
             if resets != self._resets:
                 drop_connection(environ)
             snapshot = self._stale_reads.snapshot_for(request[0], key, request) or snapshot
             with snapshot.activated() if snapshot else nullcontext():
-                content = b"".join(self._moto(environ, start))
-        return *heads[0], content
-
-    def _control(self, path: str, body: bytes, start: StartResponse) -> Iterable[bytes]:
-        control = self._controls.get(path)
-        if control is None:
-            return reply_json(start, {"error": f"no such control: {path}"}, 404)
-        try:
-            return reply_json(start, control(body))
-        except (LookupError, TypeError, ValueError) as error:
-            return reply_json(start, {"error": str(error)}, 400)
+                return self.forward(environ)
 
     def _faults(self, body: bytes) -> object:
         if body:
@@ -196,28 +170,16 @@ class AwsApp:
     def _reset(self, _body: bytes) -> object:
         self.faults.clear()
         enforce(on=False)
-        with self._moto_lock:
+        with self.lock:
             self._resets += 1
             self._stale_reads.clear()
             self._stale_reads.behavior = ApiBehavior()
             self._stale_snapshot = None
             self._throttled_pages.clear()
-            Client(self._moto).post("/moto-api/reset").close()
+            Client(self.moto).post("/moto-api/reset").close()
         self.end_hanging()
         self.release_late()  # The released calls see that a reset has happened and drop their connections.
         return {}
-
-
-def identify(environ: Environ, body: bytes) -> tuple[str, str, str]:
-    """Return the access key ID, the service and the operation (such as "ec2:ReplaceRoute") of a request."""
-    signed = SIGNED_BY.search(environ.get("HTTP_AUTHORIZATION", ""))
-    key, service = signed.groups() if signed else ("", "")
-    if target := environ.get("HTTP_X_AMZ_TARGET"):
-        action = target.rpartition(".")[2]
-    else:
-        named = parse_qs(body.decode("latin1")).get("Action")
-        action = named[0] if named else f"{environ['REQUEST_METHOD']} {environ['PATH_INFO']}"
-    return key, service, f"{service}:{action}"
 
 
 def error_reply(plan: FaultPlan, service: str) -> tuple[bytes, str]:

@@ -15,7 +15,7 @@ from botocore.parsers import create_parser
 from botocore.serialize import create_serializer
 from botocore.session import get_session
 
-from tests.aws_server.http import App, Environ, StartResponse
+from agent.mock.aws.server.http import App, Environ, StartResponse
 
 PROTOCOL = "rpc-v2-cbor"
 

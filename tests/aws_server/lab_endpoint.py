@@ -19,10 +19,10 @@ from typing import Any, Protocol
 
 import boto3
 
+from agent.mock.aws.server.api import identify
+from agent.mock.aws.server.http import Environ, Listener, StartResponse, read_body, reply, reply_json
 from tests.aws_server import World
 from tests.aws_server.api_behavior import SETUP_KEY
-from tests.aws_server.app import identify
-from tests.aws_server.http import Environ, Listener, StartResponse, read_body, reply, reply_json
 from tests.aws_server.world import IMAGE
 
 MAX_OUTPUT = 24_000  # SSM truncates the standard output to this many characters.

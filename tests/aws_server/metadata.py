@@ -1,106 +1,56 @@
-"""A fake IMDSv2 server for one instance. It requires a token and serves identity, ENIs and role
-credentials.
-"""
+"""A fake IMDSv2 server for one instance: the mock's service, with user data, detached ENIs and faults."""
 
 from __future__ import annotations
 
-import json
-import re
-import secrets
-import time
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 
-from tests.aws_server.http import Environ, Listener, StartResponse, reply
+from agent.mock.aws.server import metadata
+from agent.mock.aws.server.http import Environ, Listener, StartResponse, reply
 
-MAX_TOKEN_TTL_S = 21_600
 # The MAC address of a detached ENI. IMDS keeps listing such an address for minutes, without any entries below
 # it.
 DETACHED_MAC = "0a:00:00:00:00:0f"
-ROLE_PATH = "/latest/meta-data/iam/security-credentials"
-_DATED_VERSION = re.compile(r"^/\d{4}-\d\d-\d\d")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Profile:
+class Profile(metadata.Profile):
     """The instance metadata that a `MetadataServer` serves."""
 
-    instance_id: str
-    availability_zone: str
-    region: str
-    interfaces: Mapping[str, str]  # MAC address -> ENI id
     left: Sequence[str] = (DETACHED_MAC,)  # The MAC addresses of detached ENIs that are still listed.
-    role: str = "kagemusha-node"
-    account: str = "123456789012"  # moto's default account.
-    # Additional content, by path below meta-data/.
-    announced: Mapping[str, str] = field(default_factory=dict)
-    credentials: Mapping[str, str] | None = None  # In IMDS format: AccessKeyId, SecretAccessKey, …
     user_data: bytes = b""
 
     def pages(self) -> dict[str, str]:
-        """Return the response body for each metadata path. The paths have no trailing slash."""
-        top = "/latest/meta-data"
-        macs = f"{top}/network/interfaces/macs"
-        pages = {
-            f"{top}/instance-id": self.instance_id,
-            f"{top}/placement/availability-zone": self.availability_zone,
-            f"{top}/placement/region": self.region,
-            macs: "\n".join(f"{mac}/" for mac in (*self.interfaces, *self.left)),
-        }
-        pages |= {f"{macs}/{mac}/interface-id": eni for mac, eni in self.interfaces.items()}
-        pages |= {f"{top}/{page}": text for page, text in self.announced.items()}
-        document = {"accountId": self.account, "region": self.region, "instanceId": self.instance_id}
-        pages["/latest/dynamic/instance-identity/document"] = json.dumps(document)
-        if self.credentials is not None:
-            pages |= {ROLE_PATH: self.role, f"{ROLE_PATH}/{self.role}": json.dumps(dict(self.credentials))}
-        return pages
+        listing = "\n".join(f"{mac}/" for mac in (*self.interfaces, *self.left))
+        return super().pages() | {metadata.MACS_PATH: listing}
 
     def read(self, path: str) -> bytes | None:
-        """Return a page or the listing of a directory, in any version of the API, or None if it is absent."""
-        path = _DATED_VERSION.sub("/latest", path.rstrip("/"))
-        if path == "/latest/user-data":
+        if path.rstrip("/").split("/")[2:] == ["user-data"]:
             return self.user_data or None
-        pages = self.pages()
-        if path in pages:
-            return pages[path].encode()
-        below = (page.removeprefix(f"{path}/") for page in pages if page.startswith(f"{path}/"))
-        entries = {"".join(page.partition("/")[:2]) for page in below}
-        return "\n".join(sorted(entry for entry in entries if f"{entry}/" not in entries)).encode() or None
+        return super().read(path)
 
 
-class MetadataServer(Listener):
+class MetadataServer(metadata.MetadataService, Listener):
     """A fake IMDSv2 server that serves one profile until it is closed.
 
     While `down` is true, every request gets status 503. A request whose path starts with `failing_prefix`
     also gets 503.
     """
 
+    profile: Profile
+
     def __init__(self, profile: Profile, host: str = "127.0.0.1", port: int = 0) -> None:
-        self.profile, self.down = profile, False
+        self.down = False
         self.failing_prefix = "none"
         self.requests = 0  # The number of requests received, including rejected requests.
-        self._tokens: dict[str, float] = {}  # token -> monotonic expiry time
-        super().__init__(host, port, self._handle_request)
+        metadata.MetadataService.__init__(self, profile)
+        Listener.__init__(self, host, port, self._handle_request)
 
     def _handle_request(self, environ: Environ, start: StartResponse) -> Iterable[bytes]:
         self.requests += 1
-        if self.down:
-            return reply(start, 503, b"")
-        if environ["REQUEST_METHOD"] == "PUT":
-            return self._issue_token(environ, start)
-        if self._tokens.get(environ.get("HTTP_X_AWS_EC2_METADATA_TOKEN", ""), 0.0) < time.monotonic():
-            return reply(start, 401, b"")
-        if environ["PATH_INFO"].startswith(self.failing_prefix):
-            return reply(start, 503, b"")
-        page = self.profile.read(environ["PATH_INFO"])
-        return reply(start, 404, b"") if page is None else reply(start, 200, page)
+        return reply(start, 503, b"") if self.down else self(environ, start)
 
-    def _issue_token(self, environ: Environ, start: StartResponse) -> Iterable[bytes]:
-        ttl = environ.get("HTTP_X_AWS_EC2_METADATA_TOKEN_TTL_SECONDS", "")
-        if environ["PATH_INFO"] != "/latest/api/token" or not ttl.isdigit():
-            return reply(start, 400, b"")
-        if not 1 <= int(ttl) <= MAX_TOKEN_TTL_S:
-            return reply(start, 400, b"")
-        token = secrets.token_urlsafe(16)
-        self._tokens[token] = time.monotonic() + int(ttl)
-        return reply(start, 200, token.encode())
+    def _serve_page(self, path: str, start: StartResponse) -> Iterable[bytes]:
+        if path.startswith(self.failing_prefix):
+            return reply(start, 503, b"")
+        return super()._serve_page(path, start)

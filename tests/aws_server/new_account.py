@@ -8,6 +8,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from agent.mock.aws.server import resources
 from tests.aws_server.server import AwsServer
 from tests.aws_server.world import World, WorldNode
 
@@ -72,15 +73,7 @@ def create_superuser(server: AwsServer) -> tuple[str, str]:
 def role_credentials(server: AwsServer, session: str) -> dict[str, str]:
     """Return temporary credentials of `ROLE` in the format of the instance metadata service."""
     with closing(server._client("sts")) as sts:
-        arn = f"arn:aws:iam::123456789012:role/{ROLE}"
-        found = sts.assume_role(RoleArn=arn, RoleSessionName=session, DurationSeconds=43_200)["Credentials"]
-    return {
-        "Code": "Success",
-        "AccessKeyId": found["AccessKeyId"],
-        "SecretAccessKey": found["SecretAccessKey"],
-        "Token": found["SessionToken"],
-        "Expiration": found["Expiration"].strftime("%Y-%m-%dT%H:%M:%SZ"),
-    }
+        return resources.role_credentials(sts, f"arn:aws:iam::123456789012:role/{ROLE}", session)
 
 
 def create_administrator(server: AwsServer) -> dict[str, str]:

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any, Self, cast
 import boto3
 from botocore.config import Config
 
+from agent.mock.aws.server.http import Listener
 from tests.aws_server.api_behavior import SETUP_KEY
 from tests.aws_server.app import AwsApp
 from tests.aws_server.control import Control
-from tests.aws_server.http import Listener
 from tests.aws_server.metadata import MetadataServer, Profile
 from tests.aws_server.world import REGION, World, reference_world
 

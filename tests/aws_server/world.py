@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING
 
+from agent.mock.aws.server import resources
 from tests.aws_server.metadata import Profile
 
 if TYPE_CHECKING:
@@ -16,7 +17,7 @@ if TYPE_CHECKING:
 
 REGION = "ap-northeast-1"
 DESTINATION = "10.1.0.10/32"
-IMAGE = "ami-03cf127a"  # An image that moto knows. Listing all images would take seconds.
+IMAGE = resources.IMAGE
 SUBNETS = {  # name -> (range, zone)
     "app-a": ("10.0.1.0/24", "a"),
     "app-c": ("10.0.4.0/24", "c"),
@@ -86,12 +87,7 @@ class World:
 def reference_world(client: EC2Client) -> World:
     """Create the reference cluster through `client`, whose region must be `REGION`."""
     vpc = client.create_vpc(CidrBlock="10.0.0.0/16")["Vpc"]["VpcId"]
-    # Unlike that of AWS, moto's default security group does not admit its own members.
-    groups = client.describe_security_groups(Filters=[{"Name": "vpc-id", "Values": [vpc]}])["SecurityGroups"]
-    group = groups[0]["GroupId"]
-    client.authorize_security_group_ingress(
-        GroupId=group, IpPermissions=[{"IpProtocol": "-1", "UserIdGroupPairs": [{"GroupId": group}]}]
-    )
+    resources.admit_members(client, vpc)
     subnets = {name: _subnet(client, vpc, *where) for name, where in SUBNETS.items()}
     nodes = tuple(_node(client, name, subnets, addresses) for name, addresses in ADDRESSES.items())
     tables = tuple(_app_route_table(client, vpc, subnets[name]) for name in ("app-a", "app-c"))
@@ -128,19 +124,7 @@ def _node(client: EC2Client, name: str, subnets: Mapping[str, str], addresses: S
     ]
     zone = f"{REGION}{SUBNETS[f'{name}-0'][1]}"
     ids = [created["NetworkInterface"]["NetworkInterfaceId"] for created in enis]
-    instance = client.run_instances(
-        ImageId=IMAGE,
-        InstanceType="t3.medium",
-        MinCount=1,
-        MaxCount=1,
-        Placement={"AvailabilityZone": zone},
-        NetworkInterfaces=[
-            {"DeviceIndex": index, "NetworkInterfaceId": eni} for index, eni in enumerate(ids)
-        ],
-        TagSpecifications=[{"ResourceType": "instance", "Tags": [{"Key": "Name", "Value": name}]}],
-    )["Instances"][0]
-    for eni in ids:
-        client.modify_network_interface_attribute(NetworkInterfaceId=eni, SourceDestCheck={"Value": False})
+    instance = resources.launch_instance(client, name, ids)
     interfaces = tuple(
         WorldInterface(eni, f"eth{index}", made["NetworkInterface"]["MacAddress"], addresses[index])
         for index, (eni, made) in enumerate(zip(ids, enis, strict=True))

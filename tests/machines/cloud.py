@@ -9,12 +9,9 @@ prepared for a cluster, the nodes get their role's credentials from IMDS, and IA
 
 from __future__ import annotations
 
-import http.client
 import json
 import signal
-import socket
 import sys
-import threading
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import replace
@@ -22,8 +19,12 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from werkzeug.serving import WSGIRequestHandler, make_server
+from moto.ec2.models import ec2_backends
 
+from agent.mock.aws.cloud import request_control
+from agent.mock.aws.server.http import Listener
+from agent.mock.aws.server.resources import create_arbiter_table
+from agent.mock.aws.server.router import FIRST_TABLE, Router
 from tests.aws_server import REGION, AwsServer, Control, World, iam, new_account
 from tests.aws_server.api_behavior import SETUP_KEY
 from tests.aws_server.app import AwsApp
@@ -31,12 +32,10 @@ from tests.aws_server.metadata import MetadataServer, Profile
 from tests.aws_server.world import with_instance
 from tests.machines.machine import Machine, Process, wait_until
 from tests.machines.network import METADATA_ADDRESS
-from tests.machines.router import FIRST_TABLE, Router, route_targets, running_instances
 
 ADDRESS, PORT = "10.0.0.2", 4566
 FIRST_METADATA_PORT = 8001
 ARBITER_TABLE = "kagemusha"  # The name that examples/garoon uses.
-REQUEST_TIMEOUT_S = 60.0
 MAX_ROUTE_TABLES = 20
 URL = f"http://{ADDRESS}:{PORT}"
 
@@ -135,36 +134,40 @@ class Cloud(Control):
         return list(self._request("denied"))
 
     def _request(self, name: str, body: Sequence[Any] | dict[str, Any] | None = None) -> Any:
-        connection = http.client.HTTPConnection("localhost", timeout=REQUEST_TIMEOUT_S)
-        connection.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        try:
-            connection.sock.settimeout(REQUEST_TIMEOUT_S)
-            connection.sock.connect(str(self.path))
-            method, data = ("GET", None) if body is None else ("POST", json.dumps(body))
-            connection.request(method, f"/_test/{name}", data)
-            response = connection.getresponse()
-            text = response.read()
-        finally:
-            connection.close()
-        if response.status != 200:
-            raise ValueError(f"{name}: {text.decode(errors='replace')}")
-        return json.loads(text)
+        return request_control(self.path, f"/_test/{name}", body)
 
 
-class _QuietRequestHandler(WSGIRequestHandler):
-    def log(self, type: str, message: str, *args: Any) -> None:  # noqa: A002 (werkzeug's name for it)
-        """Suppress request logging, because the test server's journal already records every call."""
+def route_targets(world: World) -> dict[str, dict[str, str]]:
+    """Return the application subnets' routes in moto as table id -> destination -> ENI id, or "" without an
+    ENI.
+    """
+    found: dict[str, dict[str, str]] = {}
+    for account in list(ec2_backends.values()):
+        tables = account[world.region].route_tables
+        for name in world.route_tables:
+            found[name] = {
+                route.destination_cidr_block: route.network_interface_id or ""
+                for route in tables[name].routes
+                if route.destination_cidr_block and not route.local
+            }
+    return found
+
+
+def running_instances(region: str) -> list[str]:
+    """Return the ids of the running EC2 instances in moto."""
+    backends = [account[region] for account in list(ec2_backends.values())]
+    return [
+        instance.id
+        for backend in backends
+        for reservation in list(backend.reservations.values())
+        for instance in list(reservation.instances)
+        if instance.state == "running"
+    ]
 
 
 def _create_arbiter_table(server: AwsServer) -> None:
-    client = server.dynamodb()
-    client.create_table(
-        TableName=ARBITER_TABLE,
-        AttributeDefinitions=[{"AttributeName": "id", "AttributeType": "S"}],
-        KeySchema=[{"AttributeName": "id", "KeyType": "HASH"}],
-        BillingMode="PAY_PER_REQUEST",
-    )
-    client.close()
+    with closing(server.dynamodb()) as client:
+        create_arbiter_table(client, ARBITER_TABLE)
 
 
 def _arbiter_documents(server: AwsServer) -> list[str]:
@@ -299,9 +302,8 @@ def main() -> None:
         app._controls["/_test/arbiter"] = lambda _body: _arbiter_documents(server)
         app._controls["/_test/administrator"] = lambda _body: administrator
         app._controls["/_test/denied"] = lambda _body: iam.denied
-        local = make_server(f"unix://{path}", 0, app, threaded=True, request_handler=_QuietRequestHandler)
-        threading.Thread(target=local.serve_forever, daemon=True).start()
-        signal.sigwait(stop)
+        with Listener(f"unix://{path}", 0, app):
+            signal.sigwait(stop)
         router.close()
 
 

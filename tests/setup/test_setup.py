@@ -278,7 +278,9 @@ def test_lock_files_match_pyproject_and_each_other() -> None:
 
 def test_extra_for_pip_repeats_test_groups_with_locked_moto() -> None:
     project = tomllib.loads((PROJECT / "pyproject.toml").read_text())
-    extra, groups = set(project["project"]["optional-dependencies"]["test"]), project["dependency-groups"]
+    extras, groups = project["project"]["optional-dependencies"], project["dependency-groups"]
+    assert "kagemusha[mock]" in extras["test"]
+    extra = {*extras["test"], *extras["mock"]}
     assert {entry for entry in (*groups["aws"], *groups["test"]) if not entry.startswith("moto")} <= extra
     assert f"moto=={locked_versions('aws')['moto']}" in extra
 

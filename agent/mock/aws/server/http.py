@@ -5,8 +5,9 @@ from __future__ import annotations
 import contextlib
 import json
 import socket
+import socketserver
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from http import HTTPStatus
 from types import TracebackType
 from typing import Any, Self
@@ -16,15 +17,20 @@ from werkzeug.serving import ThreadedWSGIServer, WSGIRequestHandler
 Environ = dict[str, Any]
 StartResponse = Callable[..., Any]
 App = Callable[[Environ, StartResponse], Iterable[bytes]]
+Control = Callable[[bytes], Any]  # Maps the body of a request to a response that can be encoded as JSON.
 
 
 class _Handler(WSGIRequestHandler):
     protocol_version = "HTTP/1.1"  # Keep connections alive, as AWS does.
-    # Headers and body are separate writes, so Nagle's algorithm would add 40 ms of delayed ACK.
-    disable_nagle_algorithm = True
+
+    def setup(self) -> None:
+        # Headers and body are separate writes, so Nagle's algorithm would add 40 ms of delayed ACK.
+        if self.request.family != socket.AF_UNIX:
+            self.request.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        super().setup()
 
     def log(self, type: str, message: str, *args: Any) -> None:  # noqa: A002 (werkzeug's name for it)
-        """Suppress request logging, because the journal already records each call."""
+        """Suppress request logging, which would print a line for each call."""
 
 
 class _Server(ThreadedWSGIServer):
@@ -34,6 +40,10 @@ class _Server(ThreadedWSGIServer):
         super().__init__(host, port, app, _Handler)
         self._open: set[socket.socket] = set()
         self._open_lock = threading.Lock()
+
+    def server_bind(self) -> None:
+        """Bind without the reverse DNS lookup of `HTTPServer`, which can wait for an unreachable resolver."""
+        socketserver.TCPServer.server_bind(self)
 
     def get_request(self) -> tuple[Any, Any]:
         connection, address = super().get_request()
@@ -56,12 +66,12 @@ class _Server(ThreadedWSGIServer):
 
 class Listener:
     """An HTTP server that serves the WSGI application `app` in a background thread from construction until
-    `close`.
+    `close`. `host` may be the unix:// URL of a socket.
     """
 
     def __init__(self, host: str, port: int, app: App) -> None:
         self._server = _Server(host, port, app)
-        self.host, self.port = host, self._server.server_port
+        self.host, self.port = host, self._server.port
         self._thread = threading.Thread(
             target=self._server.serve_forever, kwargs={"poll_interval": 0.05}, name=f"http-{self.port}"
         )
@@ -106,3 +116,18 @@ def read_body(environ: Environ) -> bytes:
     if length := int(environ.get("CONTENT_LENGTH") or 0):
         return bytes(source.read(length))
     return bytes(source.read()) if environ.get("wsgi.input_terminated") else b""
+
+
+def control_app(controls: Mapping[str, Control]) -> App:
+    """Return an application that passes the body of each request to the handler for its path."""
+
+    def handle(environ: Environ, start: StartResponse) -> Iterable[bytes]:
+        path, body = environ["PATH_INFO"], read_body(environ)
+        if path not in controls:
+            return reply_json(start, {"error": f"no such control: {path}"}, 404)
+        try:
+            return reply_json(start, controls[path](body))
+        except (LookupError, TypeError, ValueError) as error:
+            return reply_json(start, {"error": str(error)}, 400)
+
+    return handle

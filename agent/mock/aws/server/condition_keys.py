@@ -1,4 +1,4 @@
-"""Evaluation of the `Condition` of an IAM statement, and the condition keys of a request.
+"""The condition keys with which IAM authorizes a request.
 
 A request has only those keys that the Service Authorization Reference lists for its action and resource
 type, so a policy that depends on any other key denies the call, as it would on AWS.
@@ -6,54 +6,24 @@ type, so a policy that depends on any other key denies the call, as it would on 
 
 from __future__ import annotations
 
-import operator
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
 from moto.ec2.models import ec2_backends
 
-Context = Mapping[str, Sequence[str]]  # The keys are in lower case, because IAM ignores their case.
-
-
-def _is_like(value: str, pattern: str) -> bool:
-    return re.fullmatch(re.escape(pattern).replace(r"\*", ".*").replace(r"\?", "."), value) is not None
-
-
-_OPERATORS: Mapping[str, Callable[[str, str], bool]] = {
-    "StringEquals": operator.eq,
-    "StringLike": _is_like,
-    "ArnEquals": _is_like,
-    "ArnLike": _is_like,
-    "Bool": lambda value, expected: value == expected.lower(),
-    "DateLessThan": lambda value, limit: datetime.fromisoformat(value) < datetime.fromisoformat(limit),
-}
-
-
-def is_satisfied(condition: Mapping[str, Mapping[str, Any]], context: Context) -> bool:
-    """Return whether every test of a condition holds. Raise KeyError for an unsupported operator."""
-    return all(
-        _holds(name, context.get(key.lower(), ()), expected if isinstance(expected, list) else [expected])
-        for name, tests in condition.items()
-        for key, expected in tests.items()
-    )
-
-
-def _holds(name: str, values: Sequence[str], expected: Sequence[object]) -> bool:
-    if name == "Null":
-        return str(not values).lower() in expected
-    qualifier, _, name = name.rpartition(":")
-    compare = _OPERATORS[name.removesuffix("IfExists")]
-    matches = [any(compare(value, str(option)) for option in expected) for value in values]
-    if qualifier == "ForAllValues":
-        return all(matches)
-    return any(matches) if values else name.endswith("IfExists")
+from agent.mock.aws.statements import Context
 
 
 def request_context(response: Any, action: str, arn: str) -> Context:
     """Return the condition keys with which AWS authorizes a call for one of its resources."""
-    keys = [("aws:CurrentTime", datetime.now(UTC).isoformat()), *_service_keys(response, action, arn)]
+    keys = [
+        ("aws:CurrentTime", datetime.now(UTC).isoformat()),
+        ("aws:RequestedRegion", response.region),
+        ("aws:SecureTransport", "true"),  # The mock has no TLS, but the nodes would use it on AWS.
+        *_service_keys(response, action, arn),
+    ]
     context: dict[str, list[str]] = {}
     for key, value in keys:
         context.setdefault(key.lower(), []).append(value)

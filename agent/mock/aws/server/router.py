@@ -1,6 +1,6 @@
-"""The router of the simulated VPC, which forwards packets according to the AWS test server's route tables.
+"""The router of the mock VPC, which forwards packets according to the route tables in moto.
 
-The AWS route table of each application subnet becomes a Linux routing table for packets from that subnet. A
+The AWS route table of each subnet becomes a Linux routing table for packets from that subnet. A
 route that was not updated, or that has no target, therefore causes an outage that the client can measure.
 So does a route to an ENI whose source/destination check is enabled.
 """
@@ -13,16 +13,17 @@ import threading
 from moto.ec2.models import ec2_backends
 from moto.ec2.models.route_tables import Route
 
-from tests.aws_server import World
+from agent.system.processes.programs import find_program
 
 FIRST_TABLE = 101
+FALLBACK_PRIORITY = 10_000  # After the rules of all subnets, whose priority is the number of their table.
 COMMAND_TIMEOUT_S = 5.0
 
 Routes = dict[tuple[int, str], str]  # (Linux table, destination) -> "10.1.0.10/32 via 10.0.3.4"
 
 
 class Router:
-    """A thread that copies the fake AWS route tables into the Linux routing tables of its network namespace.
+    """A thread that copies moto's route tables into the Linux routing tables of its network namespace.
 
     It runs on request, and after each EC2 call that may have changed a route.
     """
@@ -37,9 +38,7 @@ class Router:
         self._thread.start()
 
     def on_call_applied(self, operation: str) -> None:
-        """Schedule a route update after the test server has applied an EC2 call, unless the call is
-        read-only.
-        """
+        """Schedule a route update after moto has applied an EC2 call, unless the call is read-only."""
         if operation.startswith("ec2:") and not operation.startswith("ec2:Describe"):
             self.schedule_update()
 
@@ -48,6 +47,16 @@ class Router:
         exist.
         """
         self._wake.set()
+
+    def route_all_sources(self) -> None:
+        """Let a packet use any route table if that of its subnet has no route for it.
+
+        A configuration does not say which subnets use a table, so every host must reach every destination.
+        As on AWS, no route applies to a packet for a subnet of the VPC.
+        """
+        tables = (table for table, _ in _desired_routes(self._region)[0])
+        fallbacks = (f"rule add priority {FALLBACK_PRIORITY + table} lookup {table}" for table in set(tables))
+        _run_ip([f"rule add priority {FIRST_TABLE - 1} lookup main", *fallbacks])
 
     def close(self) -> None:
         """Stop the router thread and wait for it to exit."""
@@ -79,13 +88,12 @@ class Router:
         )
         gone = (f"route delete {to} table {table}" for table, to in self._routes.keys() - routes.keys())
         if batch := [*new, *moved, *gone]:
-            subprocess.run(
-                ["ip", "-batch", "-"],
-                input="\n".join(batch),
-                text=True,
-                check=True,
-                timeout=COMMAND_TIMEOUT_S,
-            )
+            _run_ip(batch)
+
+
+def _run_ip(commands: list[str]) -> None:
+    argv = [find_program("ip") or "ip", "-batch", "-"]
+    subprocess.run(argv, input="\n".join(commands), text=True, check=True, timeout=COMMAND_TIMEOUT_S)
 
 
 def _desired_routes(region: str) -> tuple[set[tuple[int, str]], Routes]:
@@ -126,31 +134,3 @@ def _is_local_or_gateway(route: Route) -> bool:
     """
     gateways = (route.gateway, route.nat_gateway, route.transit_gateway, route.vpc_endpoint_id)
     return route.local or any(gateways)
-
-
-def route_targets(world: World) -> dict[str, dict[str, str]]:
-    """Return the application subnets' routes in moto as table id -> destination -> ENI id, or "" without an
-    ENI.
-    """
-    found: dict[str, dict[str, str]] = {}
-    for account in list(ec2_backends.values()):
-        tables = account[world.region].route_tables
-        for name in world.route_tables:
-            found[name] = {
-                route.destination_cidr_block: route.network_interface_id or ""
-                for route in tables[name].routes
-                if route.destination_cidr_block and not route.local
-            }
-    return found
-
-
-def running_instances(region: str) -> list[str]:
-    """Return the ids of the running EC2 instances in moto."""
-    backends = [account[region] for account in list(ec2_backends.values())]
-    return [
-        instance.id
-        for backend in backends
-        for reservation in list(backend.reservations.values())
-        for instance in list(reservation.instances)
-        if instance.state == "running"
-    ]
