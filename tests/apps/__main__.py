@@ -14,6 +14,7 @@ from contextlib import ExitStack
 from dataclasses import asdict
 from pathlib import Path
 
+from tests.apps import agreement, entrances
 from tests.apps.catalogue import APPLICATIONS
 from tests.apps.damages import Damage
 from tests.apps.month.changes import CHANGES, SUBJECTS
@@ -57,6 +58,12 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--release", metavar="COMMIT", help="run this commit's product, not the work tree's")
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--smoke", action="store_true", help="run the applications, damages and story of CI")
+    mode.add_argument(
+        "--entrance",
+        action="append",
+        choices=[*entrances.ENTRANCES, "all"],
+        help="how to configure the application (default: protect); several must give the same verdicts",
+    )
     mode.add_argument("--twin", action="store_true", help=f"compare {', '.join(WORKLOADS)} with a plain host")
     mode.add_argument("--month", action="store_true", help=f"change the owner of {', '.join(SUBJECTS)}")
     mode.add_argument(
@@ -96,6 +103,10 @@ def parse_arguments() -> argparse.Namespace:
         options.damages = 0 if options.month else 10
     known = WORKLOADS if options.twin else SUBJECTS if options.month else APPLICATIONS
     known_names = list(SETTINGS if options.quiet_month else known)
+    chosen = options.entrance or [entrances.PROTECT]
+    options.entrance = [name for name in entrances.ENTRANCES if name in chosen or "all" in chosen]
+    if options.entrance != [entrances.PROTECT]:
+        known_names = [name for name in known_names if entrances.is_supported(APPLICATIONS[name])]
     if unknown := [name for name in options.applications if name not in known_names]:
         parser.error(f"unknown application {unknown[0]}: choose from {', '.join(known_names)}")
     options.applications = options.applications or [
@@ -147,17 +158,33 @@ def run_story(seed: int, product: Path, options: argparse.Namespace) -> bool:
     return is_complete and not any(outcome.faults for outcome in outcomes)
 
 
-def run_application(name: str, seed: int, product: Path, options: argparse.Namespace) -> Report:
-    """Test one application, and save its logs and its report under build/apps."""
+def run_application(name: str, seed: int, product: Path, options: argparse.Namespace) -> dict[str, Report]:
+    """Test one application with each entrance, and give the later ones the damages of the first."""
+    named = list(map(Damage.parse, APPLICATIONS[name].smoke_damages)) if options.smoke else options.damage
+    reports = dict[str, Report]()
+    for entrance in options.entrance:
+        reports[entrance] = report = run_trial(name, entrance, named, seed, product, options)
+        named = named or [Damage.parse(outcome.cause) for outcome in report.outcomes]
+    return reports
+
+
+def name_trial(name: str, entrance: str) -> str:
+    """Return the name of a trial's logs and of its row."""
+    return name if entrance == entrances.PROTECT else f"{name}.{entrance}"
+
+
+def run_trial(
+    name: str, entrance: str, named: Sequence[Damage], seed: int, product: Path, options: argparse.Namespace
+) -> Report:
+    """Test one application with one entrance, and save its logs and its report under build/apps."""
     application = APPLICATIONS[name]
-    logs, announce = start_logs(name, seed, options)
+    logs, announce = start_logs(name_trial(name, entrance), seed, options)
     report = Report(name, logs / "report.json", announce)
     has_twin = options.smoke and bool(application.smoke_events)
-    named = list(map(Damage.parse, application.smoke_damages)) if options.smoke else options.damage
     with ExitStack() as cleanup:
         log = cleanup.enter_context((logs / "commands.log").open("w"))
         try:
-            Trial(Site(application, product, log, cleanup, has_twin=has_twin), report, seed).run(
+            Trial(Site(application, product, log, cleanup, has_twin=has_twin), report, seed, entrance).run(
                 options.damages, named, damages_only=options.damages_only
             )
         except STEP_ERRORS as error:
@@ -169,9 +196,15 @@ def run_application(name: str, seed: int, product: Path, options: argparse.Names
 
 def run_damages(seed: int, product: Path, options: argparse.Namespace) -> bool:
     """Test each application's damages, print the table, and return whether all have passed."""
-    reports = [run_application(name, seed, product, options) for name in options.applications]
-    print_table(COLUMNS, {report.application: count_damages(report) for report in reports}, seed, options)
-    return all(report.passed for report in reports)
+    runs = [run_application(name, seed, product, options) for name in options.applications]
+    reports = {
+        name_trial(report.application, entrance): report for run in runs for entrance, report in run.items()
+    }
+    print_table(COLUMNS, {name: count_damages(report) for name, report in reports.items()}, seed, options)
+    differences = [difference for run in runs for difference in agreement.find_differences(run)]
+    if len(options.entrance) > 1:
+        print(agreement.describe(differences), flush=True)
+    return not differences and all(report.passed for report in reports.values())
 
 
 def run_second_month(seed: int, product: Path, options: argparse.Namespace) -> bool:
@@ -254,8 +287,10 @@ def print_table(
 ) -> None:
     """Print a table with a row for each application, and their total."""
     totals = [sum(column) for column in zip(*rows.values(), strict=True)]
+    width = max(map(len, ["application", *rows]))
     table = "\n".join(
-        f"{name:14}" + "".join(f"{cell:>{len(title) + 2}}" for cell, title in zip(row, columns, strict=True))
+        name.ljust(width)
+        + "".join(f"{cell:>{len(title) + 2}}" for cell, title in zip(row, columns, strict=True))
         for name, row in [("application", columns), *rows.items(), ("total", totals)]
     )
     print(f"\nSeed {seed}, {options.release or 'the work tree'}\n{table}\n", flush=True)
@@ -263,7 +298,8 @@ def print_table(
 
 def main() -> int:
     options = parse_arguments()
-    programs = map(capabilities.program, ("apt-get", "mkfs.ext4", "ps", *["chromium"] * options.on_call))
+    needed = ["chromium"] * options.on_call + ["terraform"] * ("terraform" in options.entrance)
+    programs = map(capabilities.program, ("apt-get", "mkfs.ext4", "ps", *needed))
     if reason := capabilities.missing(capabilities.SYSTEMD, capabilities.LOOP_DEVICES, *programs):
         sys.exit(f"this test {reason}")
     try:

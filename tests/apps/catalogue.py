@@ -25,6 +25,7 @@ class Application:
     bare_standby: str | None = None
     units: tuple[str, ...]  # `check` applies to the first one.
     data: tuple[str, ...] = ()  # The directories for `kage protect --data`.
+    accept: tuple[str, ...] = ()  # The paths for `kage protect --accept`.
     port: int
     check: str = "tcp://:{port}"
     initialize: str = ""  # Runs once on the first node, after the units have started.
@@ -38,6 +39,12 @@ class Application:
     smoke_damages: tuple[str, ...] = ()  # The damages that `--smoke` applies, as KIND:TARGET.
     smoke_events: tuple[str, ...] = ()  # The events that `--smoke` applies to it and to a twin.
 
+
+# The keys with which an operator describes a database's unit by hand.
+DATABASES = {
+    "postgresql@15-main": {"kit": "postgresql", "data": "/var/lib/postgresql/15/main"},
+    "mariadb": {"kit": "mariadb", "data": "/var/lib/mysql"},
+}
 
 CURL = "curl --silent --show-error --fail --max-time 30"
 # Both nodes get the same certificate, as they would from a certificate authority.

@@ -20,6 +20,7 @@ class Hierarchy:
         self.service = service
         self.report = report
         self.client = Client(site, service.workload.application, service.virtual_ip)
+        self.address_tag = f"{service.name}-ip"
         self.baseline = Result(0, "")  # The last result of `kage ready` for an intact standby.
 
     def ready(self) -> Result:
@@ -46,7 +47,7 @@ class Hierarchy:
 
     def clear_failures(self) -> None:
         """Let the hierarchy start again on a node on which it has failed."""
-        self.site.run(OWNER, f"kage recover {self.service.name}-ip")
+        self.site.run(OWNER, f"kage recover {self.address_tag}")
 
     def force_to(self, node: str) -> None:
         """Start the hierarchy on an undamaged node, whatever its readiness."""

@@ -6,7 +6,7 @@ import json
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 DamageVerdict = Literal["caught", "harmless", "fatal"]
 ChangeVerdict = Literal["followed", "reported", "missed"]
@@ -31,6 +31,7 @@ class Report:
         self.outcomes = list[Outcome]()
         self.false_alarms = list[str]()
         self.failures = list[str]()  # The steps that have failed without any damage.
+        self.hierarchy = dict[str, Any]()  # The table that `kage protect` has written.
         self._known_alarms = 0  # The number of false alarms that the catalogue expects.
         self._file = file
         self._save()

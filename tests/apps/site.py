@@ -35,6 +35,7 @@ ADDRESSES = {OWNER: "10.0.1.4", STANDBY: "10.0.2.4", WITNESS: "10.0.3.4"}
 TWIN = "twin"
 TWIN_ADDRESS = "10.0.7.4"
 VIP, HIERARCHY = "10.1.0.10", "app"
+CONFIG_FILE = "/etc/kagemusha/cluster.toml"
 ROOT_DISK = "/mnt/DIR1"  # The mount point of a container's disk on its `Machine`.
 COMMAND_TIMEOUT_S = 600
 TIMED_OUT = 124  # The exit code of timeout(1).
@@ -167,11 +168,11 @@ class Site:
         stop = threading.Event()
         self._cleanup.enter_context(ThreadPoolExecutor()).submit(self._follow_addresses, virtual_ips, stop)
         self._cleanup.callback(stop.set)
-        files = {"/etc/kagemusha/cluster.toml": _CONFIG, "/etc/kagemusha/cluster.key": self._key}
+        files = {CONFIG_FILE: _CONFIG, "/etc/kagemusha/cluster.key": self._key}
         for node in ADDRESSES:
             self._install_product(node)
             self._write_files(node, files)
-        script = f"chmod 400 /etc/kagemusha/cluster.key; {shlex.join(PROGRAM)} /etc/kagemusha/cluster.toml\n"
+        script = f"chmod 400 /etc/kagemusha/cluster.key; {shlex.join(PROGRAM)} {CONFIG_FILE}\n"
         script += "systemctl enable --now kagemusha"
         with ThreadPoolExecutor() as pool:
             list(pool.map(lambda node: self.require(node, script), ADDRESSES))
@@ -198,6 +199,7 @@ class Site:
         """Run `kage protect` for an application, with further options."""
         words = [f"{unit}.service" for unit in application.units]
         words += [f"--data {directory}" for directory in application.data]
+        words += [f"--accept {path}" for path in application.accept]
         words += [f"--check {application.check.format(port=application.port)}"] if application.check else []
         words += ["--follow"] if application.bare_standby is not None else []
         words += [f"--name {name} --mirror /dev/none --vip {virtual_ip} --yes", *more]

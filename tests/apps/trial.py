@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 import re
 import time
+import tomllib
 from collections.abc import Sequence
 
-from tests.apps import damages
+from tests.apps import damages, entrances
 from tests.apps.damage_trial import try_damage
 from tests.apps.damages import Damage
 from tests.apps.hierarchy import CACHE_EXPIRY_S, Hierarchy
@@ -16,7 +17,7 @@ from tests.apps.month.changes import SMOKE_SUBJECTS, choose_changes
 from tests.apps.observer import observe
 from tests.apps.outsider import Outsider
 from tests.apps.report import Report
-from tests.apps.site import HIERARCHY, OWNER, STANDBY, TWIN, VIP, Result, Site, StepError
+from tests.apps.site import CONFIG_FILE, HIERARCHY, OWNER, STANDBY, TWIN, VIP, Result, Site, StepError
 from tests.apps.twin.containers import run_smoke_story
 from tests.apps.twin.sides import Service
 from tests.apps.twin.workloads import Workload
@@ -25,7 +26,8 @@ from tests.apps.twin.workloads import Workload
 class Trial:
     """The steps for one application. A step raises StepError if the later ones cannot run."""
 
-    def __init__(self, site: Site, report: Report, seed: int) -> None:
+    def __init__(self, site: Site, report: Report, seed: int, entrance: str) -> None:
+        self._entrance = entrance
         self._site = site
         self._report = report
         self._announce = report.announce
@@ -38,9 +40,13 @@ class Trial:
         """Run the steps, with the named damages or else with `number` seeded ones."""
         self._site.start()
         candidates = self._observe()
-        self._outsider.start()
-        self._protect()
-        self._outsider.verify("kage protect")
+        is_protected = self._entrance == entrances.PROTECT
+        if is_protected:
+            self._outsider.start()
+            self._protect()
+            self._outsider.verify("kage protect")
+        else:
+            self._configure()
         if self._site.application.host_named:
             self._expect_refused_test()
             return
@@ -51,7 +57,7 @@ class Trial:
             self._cut_power()
         for damage in named or damages.choose(candidates, self._seed, number):
             try_damage(self._hierarchy, damage, self._seed)
-        if not damages_only:
+        if is_protected and not damages_only:
             self._unprotect()
             self._outsider.verify("kage unprotect")
             self._reboot()
@@ -87,7 +93,18 @@ class Trial:
             notes, data = re.findall(r"the host name .*", text), site.application.host_named
             if bool(notes) != bool(data) or data not in "".join(notes):
                 self._report.add_failure(f"kage {command} misjudges the host-named data: {notes}")
+        configuration = tomllib.loads(site.require(OWNER, f"cat {CONFIG_FILE}"))
+        self._report.hierarchy = configuration["hierarchy"][HIERARCHY]
         self._announce(f"protected; {self._time_ready()}")
+
+    def _configure(self) -> None:
+        hierarchy = self._hierarchy
+        self._site.start_agents()
+        hierarchy.address_tag = entrances.configure(self._site, self._entrance)
+        hierarchy.client.is_protected = True
+        hierarchy.require_service(OWNER, "kage config apply")
+        hierarchy.expect_ready("kage config apply")
+        self._announce("configured")
 
     def _compare_with_twin(self) -> None:
         """Run the short story and the changes of CI."""

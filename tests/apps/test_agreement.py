@@ -1,0 +1,51 @@
+"""Tests the comparison of the entrances' verdicts."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.apps.agreement import describe, find_differences
+from tests.apps.entrances import ENTRANCES
+from tests.apps.report import Outcome, Report, Verdict
+
+
+def make_reports(folder: Path, damage: str, finding: str, *verdicts: Verdict | None) -> dict[str, Report]:
+    reports = {entrance: Report("shop", folder / entrance, lambda _: None) for entrance in ENTRANCES}
+    reports["protect"].hierarchy = {"compare": ["/etc/shop/**"], "uses": ["/opt/shop/**", "/etc/shop/key"]}
+    for report, verdict in zip(reports.values(), verdicts, strict=True):
+        if verdict:
+            report.add_outcome(Outcome(damage, verdict, finding))
+    return reports
+
+
+def test_equal_verdicts_are_no_difference(tmp_path: Path) -> None:
+    assert not list(find_differences(make_reports(tmp_path, "full:/", "", "caught", "caught", "caught")))
+
+
+@pytest.mark.parametrize(
+    ("damage", "finding", "verdicts", "lacks_observation"),
+    [
+        ("alter:/opt/shop/app.py", "[code-differs]", ("caught", "fatal", "fatal"), True),
+        ("remove:/etc/shells", "[used-file]", ("caught", "harmless", "harmless"), True),
+        ("alter:/etc/shop/key", "[file-differs]", ("caught", "fatal", "fatal"), False),
+        ("occupy:80", "[port-occupied]", ("caught", "fatal", "fatal"), False),
+        ("alter:/opt/shop/app.py", "[code-differs]", ("caught", "fatal", "harmless"), False),
+        ("alter:/opt/shop/app.py", "[code-differs]", ("caught", None, None), False),
+        ("alter:/opt/shop/app.py", "", ("harmless", "fatal", "fatal"), False),
+        ("alter:/opt/shop/app.py", "", (None, "fatal", "fatal"), False),
+    ],
+)
+def test_difference_is_attributed_to_the_observation_only_with_evidence(
+    tmp_path: Path,
+    damage: str,
+    finding: str,
+    verdicts: tuple[Verdict | None, ...],
+    *,
+    lacks_observation: bool,
+) -> None:
+    (difference,) = find_differences(make_reports(tmp_path, damage, finding, *verdicts))
+    assert difference.lacks_observation == lacks_observation
+    assert f"observation: {int(lacks_observation)}" in describe([difference])
+    assert f"shop {damage}: protect " in describe([difference])
