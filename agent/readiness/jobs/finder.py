@@ -28,7 +28,7 @@ from agent.readiness.comparison.packages import PackageDatabase, has_digest, spe
 from agent.readiness.comparison.scope import Scope
 from agent.readiness.jobs import schedules
 from agent.readiness.jobs.schedules import Job
-from agent.readiness.jobs.trace import Mention, Subject, Trace, is_shell_script, trace_job
+from agent.readiness.jobs.trace import HostView, Mention, Subject, Trace, is_shell_script, trace_job
 from agent.system.blocking import DiskRunner
 from agent.system.systemd.unit_properties import Properties, parse_units, show_arguments
 from recovery_kits.contract import Run
@@ -57,6 +57,8 @@ class JobFinder:
         self._run = run
         self._packages = packages or PackageDatabase(run)
         self._disk = DiskRunner(DISK_TIMEOUT_S)
+        # The last search for each hierarchy: its inputs, what it has read, and its result.
+        self._searches = dict[str, tuple[object, HostView, list[tuple[Job, Trace]]]]()
 
     async def trace_all(self, subject: Subject) -> list[tuple[Job, Trace]]:
         """Return every job of this host, with what it does on a standby of a hierarchy."""
@@ -69,7 +71,13 @@ class JobFinder:
             shares = {mount.mount_point for mount in read_mounts() if mount.type.startswith(_SHARE_TYPES)}
             jobs = [*schedules.list_cron_jobs(), *schedules.list_timer_jobs(timers, services)]
             jobs += schedules.list_personal_timer_jobs()
-            return [(job, trace_job(job, subject, shares - {"/"})) for job in jobs]
+            inputs = (subject, shares, jobs)
+            last_inputs, host, traces = self._searches.get(subject.name, (None, HostView(), []))
+            if inputs != last_inputs or not host.is_current():
+                host = HostView()
+                traces = [(job, trace_job(job, subject, shares - {"/"}, host)) for job in jobs]
+                self._searches[subject.name] = (inputs, host, traces)
+            return traces
 
         return await self._disk.run(trace)
 

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
+from functools import cache
 from pathlib import Path, PurePath
 from typing import NamedTuple
 
@@ -74,12 +75,29 @@ class Trace:
     guards: int = 0  # The number of tests that fail on a standby.
 
 
-def trace_job(job: Job, subject: Subject, shares: Collection[str]) -> Trace:
+class HostView:
+    """The facts that some traces have read from this host. The traces hold while those facts do."""
+
+    def __init__(self) -> None:
+        self._facts = dict[tuple[Callable[[str], str | None], str], str | None]()
+
+    def read(self, reader: Callable[[str], str | None], name: str) -> str | None:
+        """Return the result of `reader(name)`, which is called only once."""
+        if (reader, name) not in self._facts:
+            self._facts[reader, name] = reader(name)
+        return self._facts[reader, name]
+
+    def is_current(self) -> bool:
+        """Read the facts again in their order, so that no changed link is followed, and compare them."""
+        return all(reader(name) == fact for (reader, name), fact in self._facts.items())
+
+
+def trace_job(job: Job, subject: Subject, shares: Collection[str], host: HostView) -> Trace:
     """Return what a job does on a standby. `shares` are the mount points of the network filesystems."""
     conditions = map(os.path.normpath, job.mount_conditions)
     if any(map(subject.is_own_unit, job.ties)) or any(path in subject.mount_points for path in conditions):
         return Trace(guards=1)
-    tracer = _Tracer(job, subject, shares)
+    tracer = _Tracer(job, subject, shares, host)
     interpret(job.command, tracer.execute)
     if job.kind == "timer" and not tracer.trace.guards:  # Unlike a table's, its settings serve only this job.
         tracer.record([job.directory, *job.variables.values()])
@@ -94,13 +112,18 @@ def is_shell_script(text: str) -> bool:
 class _Tracer:
     """The state of the shells that run one job."""
 
-    def __init__(self, job: Job, subject: Subject, shares: Collection[str]) -> None:
+    def __init__(self, job: Job, subject: Subject, shares: Collection[str], host: HostView) -> None:
         self.trace = Trace()
         # systemctl does not show the prefix "+", which runs one command of a service as root.
         self._may_be_root = job.user in {"root", "0"} or job.kind == "timer"
         self._subject = subject
         self._shares = shares
-        self._variables = {"HOME": find_home(job.user), **job.variables}
+        self._host = host
+        # Scripts repeat their words, and each call of a function repeats its commands.
+        self._resolve = cache(self._follow_links)
+        self._find_script = cache(self._search_script)
+        self._find_mentions = cache(self._list_mentions)
+        self._variables = {"HOME": host.read(find_home, job.user) or "/", **job.variables}
         self._directory = job.directory if job.directory.startswith("/") else ""  # `cd` changes it.
         self._files = (job.file, *job.service_files)
         self._scripts = 0
@@ -178,15 +201,18 @@ class _Tracer:
             search_path = f"{self._variables.get('PATH', '')}:{PATH}".split(":")
             paths += [f"{directory}/{word}" for directory in search_path if directory.startswith("/")]
         is_program = index == 0 or is_interpreted or word.endswith(".sh")
+        return self._find_script(tuple(path for path in paths if path not in self._files[1:]), is_program)
+
+    def _search_script(self, paths: Sequence[str], is_program: bool) -> tuple[str, str] | None:
+        """Return the path and the text of the first of `paths` that exists, if that is a script."""
+        avoided = [*self._subject.directories, *([] if is_program else self._shares)]
         for path in paths:
-            is_shared = any(is_below(self._resolve(path), share) for share in self._shares)
-            if path in self._files[1:] or (is_shared and not is_program):
+            if any(is_below(self._resolve(path), directory) for directory in avoided):
                 continue
-            with suppress(OSError):  # The job cannot run a file that root cannot read.
-                if not any(is_below(self._resolve(path), data) for data in self._subject.directories):
-                    start = user_paths.read_bytes(path, 512)
-                    is_text = b"\0" not in start and (is_program or start.startswith(b"#!"))
-                    return (path, read_text(Path(path))) if is_text else None
+            if kind := self._host.read(_read_kind, path):
+                is_script = kind == "script" or (kind == "text" and is_program)
+                text = self._host.read(_read_whole, path) if is_script else None
+                return None if text is None else (path, text)
         return None
 
     def _run_script(self, path: str, text: str, arguments: Sequence[str]) -> Outcomes:
@@ -227,35 +253,26 @@ class _Tracer:
             self.record([code])
 
     def record(self, words: Sequence[str]) -> None:
-        """Add the directories that a command names. A command that copies also names them by a parent."""
-        text = "\0".join(words)
+        """Add the directories that a command names."""
+        found = self._find_mentions("\0".join(words), self._directory, self._variables["HOME"])
+        self.trace.mentions += [Mention(directory, self._files, may_copy) for directory, may_copy in found]
+
+    def _list_mentions(self, text: str, working: str, home: str) -> list[tuple[str, bool]]:
+        """Return each directory that a command names, and whether it may copy. Then a parent counts too."""
         excluded = [
             _normalize(path.rstrip("*")) for path in _PATH.findall(" ".join(_EXCLUSION.findall(text)))
         ]
-        paths = set(self._list_paths(_EXCLUSION.sub("", text).split("\0")))
+        paths = set(_list_paths(_EXCLUSION.sub("", text).split("\0"), working, home))
         paths |= set(map(self._resolve, paths))
         may_copy = _COPYING.search(text) is not None
+        found = list[tuple[str, bool]]()
         for directory in self._subject.directories:
             counts_parents = may_copy and not any(is_below(directory, path) for path in excluded)
             if any(_selects(path, directory, counts_parents=counts_parents) for path in paths):
-                self.trace.mentions.append(Mention(directory, self._files, may_copy))
+                found.append((directory, may_copy))
+        return found
 
-    def _list_paths(self, words: Sequence[str]) -> Iterator[str]:
-        """Yield the paths in a command's words. After `cd` or `-C`, any word may be a relative path."""
-        directory = self._directory
-        for previous, word in zip(["", *words], words, strict=False):
-            if previous == "-C" and word.startswith("/"):
-                directory = word
-                continue
-            yield from (_normalize(found[0]) for found in _PATH.finditer(word))
-            if word.startswith("/"):  # It may contain spaces.
-                yield _normalize(word)
-            elif re.fullmatch(r"[\w.*][\w/.*+@-]*", word) and ((directory and previous) or "/" in word):
-                yield _normalize(f"{directory or self._variables['HOME']}/{word}")
-        if directory != self._directory:  # A file in it stands for the directory, but not for its children.
-            yield _normalize(f"{directory}/-")
-
-    def _resolve(self, path: str) -> str:
+    def _follow_links(self, path: str) -> str:
         """Return a path with its links resolved, up to where it enters the hierarchy's data or a share."""
         parts = list(PurePath(path).parts[1:])
         real = "/"
@@ -264,12 +281,46 @@ class _Tracer:
             real = _normalize(f"{real}/{parts.pop(0)}")
             if real in self._subject.directories or real in self._shares:
                 break
-            with suppress(OSError):  # The entry is not a link.
-                target = Path(real).parent / Path(real).readlink()
-                parts[:0] = target.parts[1:]
+            if target := self._host.read(_read_link, real):
+                parts[:0] = PurePath(real).parent.joinpath(target).parts[1:]
                 real = "/"
                 links += 1
         return _normalize("/".join([real, *parts]))
+
+
+def _read_link(path: str) -> str | None:
+    with suppress(OSError):  # The entry is not a link.
+        return str(Path(path).readlink())
+    return None
+
+
+def _read_kind(path: str) -> str | None:
+    with suppress(OSError):  # The job cannot run a file that root cannot read.
+        start = user_paths.read_bytes(path, 512)
+        return "binary" if b"\0" in start else "script" if start.startswith(b"#!") else "text"
+    return None
+
+
+def _read_whole(path: str) -> str | None:
+    with suppress(OSError):
+        return read_text(Path(path))
+    return None
+
+
+def _list_paths(words: Sequence[str], working: str, home: str) -> Iterator[str]:
+    """Yield the paths in a command's words. After `cd` or `-C`, any word may be a relative path."""
+    directory = working
+    for previous, word in zip(["", *words], words, strict=False):
+        if previous == "-C" and word.startswith("/"):
+            directory = word
+            continue
+        yield from (_normalize(found[0]) for found in _PATH.finditer(word))
+        if word.startswith("/"):  # It may contain spaces.
+            yield _normalize(word)
+        elif re.fullmatch(r"[\w.*][\w/.*+@-]*", word) and ((directory and previous) or "/" in word):
+            yield _normalize(f"{directory or home}/{word}")
+    if directory != working:  # A file in it stands for the directory, but not for its children.
+        yield _normalize(f"{directory}/-")
 
 
 def _normalize(path: str) -> str:

@@ -3,6 +3,7 @@
 # ruff: noqa: F811 (the fixture)
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import random
 import re
@@ -11,9 +12,11 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from agent.guided.hosts import system
 from agent.readiness.comparison.packages import PackageDatabase
 from agent.readiness.jobs import schedules, shell
-from agent.readiness.jobs.trace import Subject, trace_job
+from agent.readiness.jobs.finder import JobFinder
+from agent.readiness.jobs.trace import HostView, Subject, trace_job
 from tests.readiness.jobs.host import DATA, JobHost, host  # noqa: F401
 
 SCRIPTS = {
@@ -114,7 +117,8 @@ def test_command_is_found_if_a_standby_would_reach_the_data(
     )
     subject = Subject(name="shop", directories=[DATA], mount_points=[DATA], units=["web.service"])
     jobs = zip(lines, schedules.list_cron_jobs(), strict=True)
-    assert [line for line, job in jobs if bool(trace_job(job, subject, ()).mentions) != is_found] == []
+    view = HostView()
+    assert [line for line, job in jobs if bool(trace_job(job, subject, (), view).mentions) != is_found] == []
 
 
 def test_every_table_and_periodic_script_that_cron_runs_is_searched(host: JobHost) -> None:
@@ -229,8 +233,41 @@ def test_trace_touches_neither_the_data_nor_a_share(host: JobHost, monkeypatch: 
     )
     job = schedules.Job(kind="cron", file="/job", user="root", command=f"{DATA}/run.sh /nas/backup/x")
     subject = Subject(name="shop", directories=[DATA], mount_points=[DATA], units=[])
-    assert trace_job(job, subject, {"/nas"}).mentions
+    assert trace_job(job, subject, {"/nas"}, HostView()).mentions
     assert [path for path in read if path.is_relative_to(DATA) or path.is_relative_to("/nas")] == []
+
+
+def test_search_reads_each_path_once(host: JobHost, monkeypatch: pytest.MonkeyPatch) -> None:
+    host.write("etc/cron.daily/chatty", "#!/bin/sh\nlog() { echo /var/log/job; }\n" + "log\n" * 20)
+    read = list[Path]()
+    readlink = Path.readlink
+    monkeypatch.setattr(Path, "readlink", lambda path: read.append(path) or readlink(path))
+    assert host.find() == []
+    assert read.count(Path("/var/log/job")) == 1
+
+
+def test_search_is_repeated_only_after_a_job_script_or_link_has_changed(host: JobHost) -> None:
+    finder = JobFinder(system.run_async)
+    subject = Subject(name="shop", directories=[DATA], mount_points=[DATA], units=[])
+
+    async def is_found() -> bool:
+        traces = await finder.trace_all(subject)
+        assert await finder.trace_all(subject) is traces
+        return any(trace.mentions for _, trace in traces)
+
+    async def change_host() -> None:
+        host.write("etc/cron.d/job", "@daily root ROOT/copy /proc/self/status")
+        assert not await is_found()
+        host.write("copy", "#!/bin/sh\ntar c DATA")
+        assert await is_found()
+        host.write("copy", "#!/bin/sh\ntar c ROOT/link")
+        assert not await is_found()
+        (host.root / "link").symlink_to(DATA)
+        assert await is_found()
+        host.write("etc/cron.d/job", "@daily root true")
+        assert not await is_found()
+
+    asyncio.run(change_host())
 
 
 def test_interpreter_ends_on_any_text() -> None:
