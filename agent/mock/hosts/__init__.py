@@ -1,0 +1,1 @@
+"""Hosts in Linux namespaces, and the network between them. Start with `machine.py`."""
