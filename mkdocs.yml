@@ -118,6 +118,7 @@ nav:
       - cluster.toml reference: docs/reference/toml.md
       - Recovery kit parameters: docs/reference/kits.md
       - kage command reference: docs/reference/cli.md
+      - Failing over a file: docs/reference/demo.md
       - Status output: docs/reference/status.md
       - Alarms: docs/reference/alarms.md
       - Events: docs/reference/events.md

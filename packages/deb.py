@@ -17,7 +17,7 @@ Architecture: {machine}
 Maintainer: The Kagemusha authors <kagemusha@localhost>
 Installed-Size: {size_kib}
 Depends: python{python}, libc6 (>= 2.28), iproute2, util-linux (>= 2.33)
-Suggests: mdadm, dmsetup, fence-agents, nftables
+Suggests: mdadm, dmsetup, fence-agents, nftables, bubblewrap
 Section: admin
 Priority: optional
 Description: high-availability cluster agent for AWS

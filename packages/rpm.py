@@ -18,7 +18,7 @@ License: Apache-2.0
 # The compiled wheels bundle every shared library that they need, except glibc.
 AutoReqProv: no
 Requires: python{python}, glibc >= 2.28, iproute, util-linux >= 2.33
-Suggests: mdadm, device-mapper, fence-agents-aws, nftables
+Suggests: mdadm, device-mapper, fence-agents-aws, nftables, bubblewrap
 
 %description
 Keeps a stateful application running on two or more EC2 instances. The nodes exchange

@@ -1,12 +1,12 @@
-"""The error that ends `kage demo FILE` before its cluster runs."""
+"""The error that ends `kage demo` without a result."""
 
 from __future__ import annotations
 
 
 class MockError(Exception):
-    """The mock cannot be built for this file, or on this host."""
+    """The demo cannot run for this file, or on this host."""
 
-    def __init__(self, problem: str, remedy: str) -> None:
-        super().__init__(f"{problem}; {remedy}")
+    def __init__(self, problem: str, remedy: str = "") -> None:
+        super().__init__(f"{problem}; {remedy}" if remedy else problem)
         self.problem = problem
         self.remedy = remedy

@@ -26,7 +26,8 @@ _PACKAGES = {
     for programs, names in (
         ("ip bridge", _named("iproute2", "iproute")),
         ("mount umount losetup", _named("mount", "util-linux")),
-        ("blkid blockdev findfs unshare wipefs", _named("util-linux")),
+        ("blkid blockdev findfs nsenter setpriv setsid unshare wipefs", _named("util-linux")),
+        ("bwrap", _named("bubblewrap")),
         ("dd sync", _named("coreutils")),
         ("modprobe", _named("kmod")),
         ("mdadm", _named("mdadm")),

@@ -179,13 +179,13 @@ def listeners_by_inode() -> dict[str, int]:
     return {listener.inode: listener.port for listener in tcp_listeners()}
 
 
-def tcp_listeners() -> list[TcpListener]:
-    """Return all listening TCP sockets."""
+def tcp_listeners(pid: int | None = None) -> list[TcpListener]:
+    """Return all listening TCP sockets in the network namespace of `pid`, or else of this process."""
     listeners = list[TcpListener]()
     for table in ("tcp", "tcp6"):
         with (
             suppress(FileNotFoundError),
-            Path(procfs.ROOT, "net", table).open() as lines,
+            Path(procfs.ROOT, str(pid or ""), "net", table).open() as lines,
         ):  # IPv6 may be disabled.
             next(lines)
             for fields in map(str.split, lines):

@@ -13,14 +13,14 @@ import os
 import shutil
 import signal
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import psutil
 
 _PR_SET_CHILD_SUBREAPER = 36  # From linux/prctl.h.
 _KILL_TIMEOUT_S = 30.0
-# The command that runs a module with this process's interpreter, ignoring the current directory.
+_INTERRUPTS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def adopt_orphans() -> None:
@@ -55,3 +55,21 @@ def release_directory(directory: Path, lock: int) -> None:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         shutil.rmtree(directory)
     os.close(lock)
+
+
+def interrupt_once(stack: ExitStack) -> None:
+    """Raise KeyboardInterrupt for the first signal only, so that a second one cannot abort the cleanup."""
+
+    def interrupt(*_: object) -> None:
+        ignore_interrupts()
+        raise KeyboardInterrupt
+
+    for number in _INTERRUPTS:
+        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # Respect nohup.
+            stack.callback(signal.signal, number, signal.signal(number, interrupt))
+
+
+def ignore_interrupts() -> None:
+    """Keep further signals from aborting the cleanup."""
+    for number in _INTERRUPTS:
+        signal.signal(number, lambda *_: None)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterator
@@ -13,10 +12,11 @@ from typing import Literal, TypeVar
 
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
-from agent.cli.common.demo_files import LOG_FILE, POWER_SWITCH
 from agent.cli.demo import cleanup, layout, service
-from agent.cli.demo.layout import NODES, DemoError
+from agent.cli.demo.layout import NODES
 from agent.console.ports import HOST, PORT_VARIABLE
+from agent.mock.errors import MockError
+from agent.system.demo_files import LOG_FILE, POWER_SWITCH, node_variables
 from agent.system.processes.programs import PYTHON_MODULE
 
 WAIT_TIMEOUT_S = 300.0  # This is generous, because a slow host must not fail the demo.
@@ -61,13 +61,7 @@ class Cluster:
     def variables(self, node: str) -> dict[str, str]:
         """Return the environment variables that direct `kage` to a node."""
         console = {PORT_VARIABLE: str(self.console_port)} if self.console_port else {}
-        home = self.directory / node
-        return {
-            "KAGE_SOCKET": str(self._socket(node)),
-            "KAGE_CONFIG": str(home / "cluster.toml"),
-            "KAGE_STATE_DIR": str(home / "state"),
-            **console,
-        }
+        return {**node_variables(self.directory / node), **console}
 
     def environment(self, node: str) -> dict[str, str]:
         """Return the complete environment of a node's processes."""
@@ -92,13 +86,13 @@ class Cluster:
                     return result
             time.sleep(_POLL_INTERVAL_S)
         logs = "".join(map(self._log_tail, NODES))
-        raise DemoError(f"timed out after {WAIT_TIMEOUT_S:.0f} s waiting until {description}.{logs}")
+        raise MockError(f"timed out after {WAIT_TIMEOUT_S:.0f} s waiting until {description}.{logs}")
 
     def require_hosts(self) -> None:
-        """Raise DemoError if a host has exited, for example because its agent cannot start."""
+        """Raise MockError if a host has exited, for example because its agent cannot start."""
         for node, host in self._hosts.items():
             if host.poll() is not None:
-                raise DemoError(f"{node} of the demo has stopped unexpectedly.{self._log_tail(node)}")
+                raise MockError(f"{node} of the demo has stopped unexpectedly.{self._log_tail(node)}")
 
     def kill(self) -> None:
         """Kill all processes of the cluster."""
@@ -126,35 +120,15 @@ def running_cluster(*, console: bool) -> Iterator[Cluster]:
         service_port = layout.reserve_ports(stack, (service.ADDRESS,))
         console_port = layout.reserve_ports(stack, (HOST,), len(NODES)) if console else None
         cleanup.adopt_orphans()
-        _interrupt_once(stack)
+        cleanup.interrupt_once(stack)
         directory = layout.create_directory()
         stack.callback(cleanup.release_directory, directory, cleanup.lock_directory(directory))
         cluster = Cluster(directory, service_port, console_port)
         stack.callback(cluster.kill)
-        stack.callback(_ignore_interrupts)
+        stack.callback(cleanup.ignore_interrupts)
         for node in NODES:
             cluster.start_host(node, stack)
         layout.write_files(directory, cluster_port, service_port)
         for node in NODES:
             cluster.power(node, "on")
         yield cluster
-
-
-_INTERRUPTS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-
-
-def _interrupt_once(stack: ExitStack) -> None:
-    """Raise KeyboardInterrupt for the first signal only, so that a second one cannot abort the cleanup."""
-
-    def interrupt(*_: object) -> None:
-        _ignore_interrupts()
-        raise KeyboardInterrupt
-
-    for number in _INTERRUPTS:
-        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # Respect nohup.
-            stack.callback(signal.signal, number, signal.signal(number, interrupt))
-
-
-def _ignore_interrupts() -> None:
-    for number in _INTERRUPTS:
-        signal.signal(number, lambda *_: None)

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 import shlex
-import shutil
-import subprocess
 import time
 from argparse import Namespace
 from collections.abc import Callable
@@ -13,18 +11,17 @@ from contextlib import suppress
 
 import msgspec
 
-from agent.cli.common.demo_files import POWER_SWITCH
 from agent.cli.demo import service
+from agent.cli.demo.access import CONSOLE_HINT, END_HINT, create_console_link, format_exports, format_kage
 from agent.cli.demo.client import INTERVAL_S, Client
-from agent.cli.demo.cluster import WAIT_TIMEOUT_S, Cluster, running_cluster
-from agent.cli.demo.layout import HIERARCHY, NODES, DemoError
-from agent.console.ports import HOST
-from agent.decoding import decode_json
+from agent.cli.demo.cluster import Cluster, running_cluster
+from agent.cli.demo.file_command import demo_file
+from agent.cli.demo.layout import HIERARCHY, NODES
+from agent.mock.errors import MockError
 from agent.system import syscalls
-from agent.system.processes.programs import KAGE_COMMAND, kage_command
+from agent.system.demo_files import POWER_SWITCH
 from agent.terminal import exits
 from agent.terminal.output import print_error, print_json_line, print_line
-from recovery_kits.linux.sockets import conflicting_listeners
 
 USUAL_OUTAGE_S = 3.5  # The default preset waits 2.1 s, and the service starts in well under a second.
 _WARM_UP_WRITES = 50
@@ -44,25 +41,33 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
 
 def demo(options: Namespace) -> int:
     """Run `kage demo`. With `--keep` or `--console`, the cluster then runs until it is interrupted."""
-    log: Log = (lambda _: None) if options.json else print_line
-    keep = options.keep or options.console
+    if options.file is None and (options.test is not None or options.policy is not None):
+        print_error("--test and --policy need a configuration file", "kage demo cluster.toml --test COMMAND")
+        return exits.USAGE
     try:
         _require_pidfds()
-        log("Starting three agents on this host. They use only loopback and a temporary directory.")
-        with running_cluster(console=options.console) as cluster:
-            summary = _fail_over(cluster, log)
-            log(format_summary(summary))
-            if keep:
-                _keep_running(cluster, summary, json=options.json)
-    except DemoError as error:
-        print_error(str(error), error.hint)
+        return _demo_counter(options) if options.file is None else demo_file(options)
+    except MockError as error:
+        print_error(error.problem, error.remedy)
         return exits.REFUSED
+
+
+def _demo_counter(options: Namespace) -> int:
+    log: Log = (lambda _: None) if options.json else print_line
+    keep = options.keep or options.console
+    log("Starting three agents on this host. They use only loopback and a temporary directory.")
+    with running_cluster(console=options.console) as cluster:
+        summary = _fail_over(cluster, log)
+        log(format_summary(summary))
+        if keep:
+            _keep_running(cluster, summary, json=options.json)
     if keep:
         log("\nThe demo's processes and files have been removed.")
     elif options.json:
         print_json_line(summary)
     else:
         log("\nNext: `kage demo --keep` lets you try commands, and `--console` adds the web console.")
+        log("`kage demo FILE` fails over your own configuration against a mock of AWS.")
         log("To protect a service of your own, start with `kage init`.")
     return exits.REFUSED if summary.lost_writes else exits.OK
 
@@ -71,7 +76,7 @@ def _require_pidfds() -> None:
     try:
         os.close(syscalls.pidfd_open(os.getpid()))
     except OSError as error:
-        raise DemoError(
+        raise MockError(
             f"the agent needs the system call pidfd_open, which is unavailable here: {error.strerror}",
             "use Linux 5.3 or later (on Windows, WSL 2), and a container runtime that permits the call",
         ) from error
@@ -145,7 +150,10 @@ def _keep_running(cluster: Cluster, summary: Summary, *, json: bool) -> None:
     cluster.power(summary.killed, "on")
     owner = cluster.wait_for(f"{summary.killed} has rejoined", lambda: _protected_owner(cluster))
     standby = next(node for node in NODES if node != owner)  # It survives a power cut of the owner.
-    link = _console_link(cluster, standby) if cluster.console_port else None
+    link = None
+    if cluster.console_port:
+        port = cluster.console_port + NODES.index(standby)
+        link = create_console_link(port, cluster.environment(standby), cluster.wait_for)
     with suppress(KeyboardInterrupt):
         if json:
             access = {"directory": str(cluster.directory), "url": _url(cluster), "console": link}
@@ -160,12 +168,11 @@ def _keep_running(cluster: Cluster, summary: Summary, *, json: bool) -> None:
 
 
 def _format_instructions(cluster: Cluster, owner: str, standby: str, link: str | None) -> str:
-    exports = [f"  export {name}={shlex.quote(value)}" for name, value in cluster.variables(standby).items()]
-    switch, kage = shlex.quote(str(cluster.directory / owner / POWER_SWITCH)), _format_kage()
+    switch, kage = shlex.quote(str(cluster.directory / owner / POWER_SWITCH)), format_kage()
     (third,) = set(NODES) - {owner, standby}
     lines = [
         "\nAll three nodes are running again. In another terminal, try:\n",
-        *exports,
+        *format_exports(cluster.variables(standby)),
         f"  {kage} status",
         f"  {kage} timeline",
         f"  curl {_url(cluster)}",
@@ -174,35 +181,9 @@ def _format_instructions(cluster: Cluster, owner: str, standby: str, link: str |
         "\nThe status warns that no watchdog is configured. The demo never uses one.",
     ]
     if link:
-        lines.append(f"\nOpen the web console with this single-use link (`{kage} console` prints another):")
-        lines.append(f"  {link}")
-    lines.append(f"\nTo end the demo and remove its files, press Ctrl-C here or run: kill {os.getpid()}")
+        lines.append(CONSOLE_HINT.format(kage=kage, link=link))
+    lines.append(END_HINT.format(pid=os.getpid()))
     return "\n".join(lines)
-
-
-def _format_kage() -> str:
-    """Return the command that runs this installation's `kage` in another terminal."""
-    command = kage_command()
-    found = shutil.which("kage")
-    # Another terminal does not have this one's virtual environment on its PATH.
-    is_on_path = found and [os.path.realpath(found)] == command and "VIRTUAL_ENV" not in os.environ
-    return "kage" if is_on_path else shlex.join(command)
-
-
-def _console_link(cluster: Cluster, node: str) -> str:
-    """Wait until a node's console listens, and return a sign-in link for it."""
-    assert cluster.console_port is not None
-    port = cluster.console_port + NODES.index(node)
-    cluster.wait_for("the web console listens", lambda: conflicting_listeners(HOST, port))
-    argv = (*KAGE_COMMAND, "console", "--json")
-    try:
-        result = subprocess.run(
-            argv, env=cluster.environment(node), capture_output=True, timeout=WAIT_TIMEOUT_S, check=True
-        )
-    except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
-        reason = (error.stderr or b"timed out").decode(errors="replace").strip()
-        raise DemoError(f"cannot create a sign-in link for the web console: {reason}") from error
-    return str(decode_json(result.stdout, type=dict[str, object])["address"])
 
 
 def _url(cluster: Cluster) -> str:

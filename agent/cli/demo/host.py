@@ -19,8 +19,8 @@ import uuid
 from contextlib import suppress
 from pathlib import Path
 
-from agent.cli.common.demo_files import POWER_SWITCH
 from agent.cli.demo import cleanup
+from agent.system.demo_files import POWER_SWITCH
 from agent.system.processes.programs import PYTHON_MODULE
 
 _POLL_INTERVAL_S = 0.25
@@ -46,7 +46,7 @@ class Host:
 
     def _power_on(self) -> None:
         """Start the node's programs with a new boot ID."""
-        self._start(("agent.cli.demo.confined_agent", str(self._directory), str(uuid.uuid4())))
+        self._start(("agent.mock.hosts.confined_agent", str(self._directory), str(uuid.uuid4())))
         if self._console:
             socket = self._directory / "run-console/agent.sock"
             self._start(("agent.cli.main", "console", "serve", "--agent", str(socket)))

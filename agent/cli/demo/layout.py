@@ -14,6 +14,7 @@ from pathlib import Path
 
 from agent.cli.demo import service
 from agent.comm import keys
+from agent.mock.errors import MockError
 
 NODES = ("node-1", "node-2", "node-3")
 HIERARCHY = "counter"
@@ -49,14 +50,6 @@ check_interval = "2s"
 """
 
 
-class DemoError(Exception):
-    """The demo cannot continue. The message gives the cause, and `hint` the next step."""
-
-    def __init__(self, text: str, hint: str = "") -> None:
-        super().__init__(text)
-        self.hint = hint
-
-
 def create_directory() -> Path:
     """Create a private temporary directory that can hold the agents' Unix sockets.
 
@@ -74,7 +67,7 @@ def create_directory() -> Path:
                 return directory
         except OSError as error:
             problems.append(f"{parent}: {error.strerror or error}")
-    raise DemoError(
+    raise MockError(
         f"cannot create the demo's temporary directory ({'; '.join(problems)})",
         "set TMPDIR to a writable directory with a short path",
     )
@@ -109,11 +102,11 @@ def reserve_ports(stack: ExitStack, addresses: tuple[str, ...], count: int = 1) 
             continue
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
-                raise DemoError(
+                raise MockError(
                     f"cannot bind the loopback addresses {', '.join(addresses)}: {error.strerror}",
                     "check that the interface lo is up and has the address 127.0.0.1/8",
                 ) from error
-    raise DemoError("cannot find a free port on the loopback interface")
+    raise MockError("cannot find a free port on the loopback interface")
 
 
 def _reserve(stack: ExitStack, address: str, port: int) -> int:
@@ -166,7 +159,7 @@ def _install_script(directory: Path) -> Path:
     for script in (copy, packaged):
         if os.access(script, os.X_OK):
             return script
-    raise DemoError(
+    raise MockError(
         f"neither {copy} nor {packaged} can be executed",
         "set TMPDIR to a directory on a filesystem that is not mounted with noexec",
     )

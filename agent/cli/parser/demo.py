@@ -2,12 +2,34 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 from agent.cli.parser.builder import CommandGroup
 
 
 def _demo(commands: CommandGroup) -> None:
     parser = commands.add(
-        "demo", "demo.command:demo", "watch a failover between three agents on this host, without root or AWS"
+        "demo",
+        "demo.command:demo",
+        "watch a failover on this host, also of your own file, without root or AWS",
+    )
+    parser.add_argument(
+        "file",
+        nargs="?",
+        type=Path,
+        metavar="FILE",
+        help="a cluster.toml to fail over against a mock of AWS (default: a built-in HTTP counter)",
+    )
+    parser.add_argument(
+        "--test",
+        metavar="COMMAND",
+        help="with FILE, run this shell command on a client of the mock VPC after each step",
+    )
+    parser.add_argument(
+        "--policy",
+        type=Path,
+        metavar="POLICY",
+        help="with FILE, enforce this IAM policy document instead of the output of `kage iam-policy`",
     )
     parser.add_argument(
         "--keep",

@@ -10,8 +10,8 @@ import shutil
 from argparse import Namespace
 from pathlib import Path
 
-from agent.cli.common.demo_files import LOG_FILE, POWER_SWITCH
 from agent.cli.ui.times import time_range
+from agent.system.demo_files import LOG_FILE, POWER_SWITCH
 from agent.terminal import exits
 from agent.terminal.output import print_error
 

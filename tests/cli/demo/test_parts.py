@@ -14,10 +14,10 @@ import pytest
 from agent.cli.demo import cleanup, layout
 from agent.cli.demo.client import Observations
 from agent.cli.demo.command import Summary, format_summary
-from agent.cli.demo.confined_agent import confined_platform
 from agent.config.load import load
 from agent.config.model import SelfFence
 from agent.fencing.watchdog import WatchdogError
+from agent.mock.hosts.confined_agent import confined_platform
 from recovery_kits.registry import kits
 
 OBSTACLE = Path(__file__).parents[2] / "demo/vpc_obstacle.sh"
@@ -93,7 +93,9 @@ def test_last_holder_removes_the_directory(tmp_path: Path) -> None:
 def test_confined_agent_self_fences_only_through_its_power_switch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agent.cli.demo.confined_agent.fence_self", lambda _, setup, **files: (setup, files))
+    monkeypatch.setattr(
+        "agent.mock.hosts.confined_agent.fence_self", lambda _, setup, **files: (setup, files)
+    )
     setup, files = confined_platform(tmp_path, "boot").fence_self("a test", SelfFence())
     assert setup.order == ("command",)
     assert files == {"sysrq": Path(os.devnull), "kernel_log": Path(os.devnull)}

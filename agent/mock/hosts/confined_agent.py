@@ -1,4 +1,4 @@
-"""The agent of a demo node: `python -m agent.cli.demo.confined_agent DIRECTORY BOOT_ID`.
+"""The agent of a demo node: `python -m agent.mock.hosts.confined_agent DIRECTORY BOOT_ID`.
 
 Invariants:
 - Self-fencing restarts only the processes of this node, whatever the configuration says and even as root.
@@ -11,7 +11,6 @@ import os
 import sys
 from pathlib import Path
 
-from agent.cli.common.demo_files import POWER_SWITCH
 from agent.config.model import SelfFence
 from agent.daemon.main import run
 from agent.fencing.guardian_supervisor import GuardianSupervisor
@@ -19,6 +18,7 @@ from agent.fencing.self_fence import fence_self
 from agent.fencing.watchdog import Watchdog
 from agent.health.space.gauge import BORROWED_DEVICES
 from agent.runtime.platform import Platform
+from agent.system.demo_files import POWER_SWITCH
 
 
 def confined_platform(directory: Path, boot_id: str) -> Platform:

@@ -1,0 +1,1 @@
+"""`kage demo FILE`: the cluster of a configuration file, on isolated hosts. Start with `steps.py`."""

@@ -1,0 +1,169 @@
+"""A user's project for `kage demo FILE`: a configuration, scripts and an application that tests break."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from tests.support import reset_guard
+from tests.support.capabilities import MOUNTS, NOT_A_NODE, USER_NAMESPACES, needs, program
+
+NEEDS_SANDBOX = needs(NOT_A_NODE, USER_NAMESPACES, MOUNTS, *map(program, ("bwrap", "ip", "nft")))
+TIMEOUT_S = 600.0
+KAGE = (sys.executable, "-m", "agent.cli.main")
+# A user namespace may mount /proc only if its mount namespace has an instance without covered files, and
+# `reset_guard` has covered some. The instance that this script adds lies below a tmpfs, where no path leads.
+_ALLOW_PROC = """
+mount -t tmpfs tmpfs /media
+mkdir /media/proc
+mount -t proc proc /media/proc
+mount -t tmpfs tmpfs /media
+"""
+
+CONFIG = """\
+[cluster]
+name = "orders"
+key_file = "/etc/kagemusha/cluster.key"
+quorum = "majority"
+
+[arbiter]
+kind = "dynamodb"
+table = "kagemusha"
+
+[watchdog]
+device = "/dev/watchdog"
+
+[comm_path.eni-0]
+priority = 1
+app-01 = "10.0.3.4"
+app-02 = "10.0.3.5"
+
+[notify.team]
+kind = "webhook"
+url = "https://hooks.example.invalid/kage"
+
+[hierarchy.orders]
+nodes = ["app-01", "app-02"]
+
+[hierarchy.orders.resource.disk]
+kit = "mirror"
+name = "orders"
+node.app-01.disk = "/dev/disk/by-id/one"
+node.app-02.disk = "/dev/disk/by-id/two"
+
+[hierarchy.orders.resource.data]
+kit = "filesystem"
+depends_on = ["disk"]
+device = "/dev/md/orders"
+mount_point = "/srv/kage-orders"
+type = "xfs"
+
+[hierarchy.orders.resource.server]
+kit = "generic"
+depends_on = ["data"]
+id = "orders"
+restore = "{scripts}/restore"
+remove = "{scripts}/remove"
+quick_check = "{scripts}/quick_check"
+recover = "{scripts}/restore"
+check_interval = "1s"
+
+[hierarchy.orders.resource.vip]
+kit = "ip"
+depends_on = ["server"]
+address = "10.1.0.10/32"
+device = "eth0"
+
+[hierarchy.orders.resource.route]
+kit = "route"
+depends_on = ["vip"]
+destination = "10.1.0.10/32"
+device = "eth0"
+route_tables = ["rtb-0000000000000000a", "rtb-0000000000000000c"]
+"""
+# It appends each request's line to a file, and responds with the whole file.
+SERVER = """\
+import os, socket, sys
+listener = socket.create_server((sys.argv[1], 8080))
+orders = open(sys.argv[2], "a+b", buffering=0)
+if pid := os.fork():
+    open("/run/orders.pid", "w").write(str(pid))
+    sys.exit()
+os.setsid()
+while True:
+    with listener.accept()[0] as client:
+        if order := client.recv(100):
+            orders.write(order)
+            orders.seek(0)
+            client.sendall(orders.read())
+"""
+# The user's test places one order in each step, and expects all the earlier ones.
+CLIENT = """\
+import os, socket
+order = os.environ["KAGE_DEMO_STEP"] + "\\n"
+with open("/tmp/placed", "a+") as placed, socket.create_connection(("10.1.0.10", 8080), 10) as server:
+    placed.write(order)
+    placed.seek(0)
+    server.sendall(order.encode())
+    assert server.makefile().read() == placed.read(), "orders were lost"
+"""
+TEST_OPTION = ("--test", f"{sys.executable} -S client.py")
+SCRIPTS = {
+    "restore": '"${0%/*}/quick_check" 2>/dev/null && [ -e /run/orders.pid ] && exit\n'
+    f'exec {sys.executable} -S "${{0%/*}}/server.py" 0.0.0.0 /srv/kage-orders/orders\n',
+    "remove": 'kill -9 "$(cat /run/orders.pid)"; rm -f /run/orders.pid\n',
+    "quick_check": 'kill -0 "$(cat /run/orders.pid)"\n',
+}
+
+
+class Project:
+    """A working directory with a correct configuration, and a separate directory with its scripts."""
+
+    def __init__(self, root: Path) -> None:
+        self.directory = root / "project"
+        self.scripts = root / "scripts"
+        self.directory.mkdir()
+        self.scripts.mkdir()
+        self.config = self.directory / "cluster.toml"
+        self.config.write_text(CONFIG.format(scripts=self.scripts))
+        (self.directory / "client.py").write_text(CLIENT)
+        (self.scripts / "server.py").write_text(SERVER)
+        for name, text in SCRIPTS.items():
+            self.write_script(name, text)
+
+    def write_script(self, name: str, text: str) -> None:
+        (self.scripts / name).write_text(f"#!/bin/sh\n{text}")
+        (self.scripts / name).chmod(0o755)
+
+    def run(self, *options: str) -> dict[str, Any]:
+        return run_demo(self.config, *options)
+
+
+@contextmanager
+def start_demo(config: Path, *options: str, setup: str = "") -> Iterator[subprocess.Popen[str]]:
+    """Start `kage demo FILE --json` in the file's directory, after `setup` has changed its private mounts."""
+    reset_guard.require_safe_settings(["the demo's power switch"], None)
+    script = f'{_ALLOW_PROC}{setup}\nexec "$@"'
+    argv = ("unshare", "--mount", "sh", "-ec", script, "sh", *KAGE, "demo", config.name, "--json", *options)
+    environment = {**os.environ, "AWS_SECRET_ACCESS_KEY": "dummy-secret-of-the-test"}
+    with subprocess.Popen(
+        argv, cwd=config.parent, env=environment, stdout=subprocess.PIPE, text=True
+    ) as demo:
+        try:
+            yield demo
+        finally:
+            demo.kill()
+
+
+def run_demo(config: Path, *options: str, setup: str = "") -> dict[str, Any]:
+    """Run the demo to its end, check that the exit code agrees with the report, and return the report."""
+    with start_demo(config, *options, setup=setup) as demo:
+        report: dict[str, Any] = json.loads(demo.communicate(timeout=TIMEOUT_S)[0])
+    assert demo.returncode == (0 if report["passed"] else 1)
+    return report
