@@ -12,6 +12,10 @@ import pytest
 
 from agent.core.text.phrases import message
 from agent.i18n import texts
+from agent.reconfig.addresses import taken
+from agent.reconfig.addresses.survey import AddressUse
+from recovery_kits.ip import IpKit
+from recovery_kits.registry import kits
 from tests.console.browser_pages import ConsolePage, page_problems
 from tests.console.reference_cluster import (
     HIERARCHY,
@@ -191,6 +195,47 @@ def test_forms_guide_a_change_and_its_review_shows_what_clients_notice(tmp_path,
         page.close()
         hierarchies = tomllib.loads(cluster.files()[1])["hierarchy"]
     assert (list(hierarchies), hierarchies["web"]["waits_for"]) == (["web", "db"], ["db"])
+    assert problems + window.errors == []
+
+
+@pytest.mark.parametrize(
+    "language", [pytest.param("en", marks=pytest.mark.slow), pytest.param("ja", marks=pytest.mark.long)]
+)
+@pytest.mark.timeout(600)
+def test_taken_address_is_refused_at_its_field_until_it_is_confirmed(
+    tmp_path, browser, monkeypatch, language
+):
+    def survey(queries, _own_address):
+        gateway = AddressUse(device="eth0", mac="02:00:00:00:00:01")
+        return {"10.1.0.1": gateway for query in queries if query.interface.startswith("10.1.0.1")}
+
+    monkeypatch.setattr(taken, "survey_host", survey)
+    in_use = message("mistake-vip-in-use", mac="02:00:00:00:00:01", address="10.1.0.1", device="eth0")
+    reason = texts(language).render(in_use)[1:]  # The review starts it with a capital.
+    with reference_cluster(tmp_path, hierarchy_toml("web")) as cluster:
+        monkeypatch.setattr(kits()["ip"], "answers_on", IpKit.answers_on)
+        window = ConsolePage(browser, cluster, "administrator", locale=language)
+        page, user = window.page, Keyboard(window.page, language)
+        window.go_to("configuration")
+        user.open("add-resource", "web")
+        user.fill({"kit": "ip", "address": " 10.1.0.1/32", "device": "eth0"})
+        user.press(user.text("save-to-draft"))
+        page.locator("#field-address-error", has_text=reason).wait_for()
+        user.press(user.text("take-address"))
+        page.wait_for_selector("dialog", state="detached")
+
+        user.open("edit", "ip-web")
+        user.fill({"device": "eth1"})
+        user.confirm()
+
+        user.open("review")
+        page.locator("dialog .lead", has_text=reason).wait_for()
+        assert page.is_disabled("dialog .main")
+        problems = list(layout_problems(window, "taken address")) if language == "ja" else []
+        page.get_by_label(user.text("take-addresses")).check()
+        user.confirm("apply")
+        wait_until(lambda: ("db-01", "ip-web") in cluster.running)
+        page.close()
     assert problems + window.errors == []
 
 
