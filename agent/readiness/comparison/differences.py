@@ -223,7 +223,8 @@ class DifferenceFinder:
                 found += [(fact.about, Finding(notes[path], "", note=True)) for path in paths[fact]]
             else:
                 finding = _mismatch(fact, value, owner, name)
-                if _is_setting_elsewhere(fact):
+                is_default = fact.about == COMPARE and self._needs.is_only_declared(name, fact.name)
+                if is_default or _is_setting_elsewhere(fact):  # Neither may prevent a return.
                     finding = replace(finding, code=CheckId.SETTINGS_DIFFER)
                 if fact.kind in _COPIED_KINDS:
                     causes = {path: changes[path] for path in paths[fact] if path in changes}

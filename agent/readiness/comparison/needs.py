@@ -22,7 +22,7 @@ from agent.readiness.comparison.discovery import find_declared
 from agent.readiness.comparison.fingerprint import HostFacts
 from agent.readiness.comparison.hazards import Hazard, HazardSearches, find_hazards
 from agent.readiness.comparison.links import DeployedLink, Deployment, compare_links, find_deployment
-from agent.readiness.comparison.scope import TREE, Scope
+from agent.readiness.comparison.scope import TREE, Scope, selects
 from agent.readiness.comparison.selinux import SelinuxCheck
 from agent.readiness.comparison.spares import Copies, find_copies
 from agent.readiness.comparison.usage import is_required
@@ -154,6 +154,11 @@ class NeedsCollector:
     def entries(self, name: HierarchyId) -> list[Path]:
         """Return the entries of `compare` and the declared ones."""
         return list(dict.fromkeys([*self._files(name), *self.declared(name)]))
+
+    def is_only_declared(self, name: HierarchyId, path: str) -> bool:
+        """Return whether the units declare a file that neither `compare` nor `uses` requires."""
+        listed = [*self._files(name), *filter(is_required, self._uses(name))]
+        return selects(self.declared(name), path) and not selects(listed, path)
 
     def record_declared(self, name: HierarchyId, needs: OwnerNeeds) -> None:
         """Record the owner's declared entries on a standby, whose own units may declare others."""
@@ -301,7 +306,9 @@ class NeedsCollector:
                 self._declared[name] = await find_declared(self._run, packages, units, self.scope(name))
         except QUERY_ERRORS as error:
             cause = str(error) or "the search timed out"
-            return [doubt(f"cannot find the units' configuration files on {self._node.state.me}: {cause}")]
+            problem = f"cannot find the units' configuration files on {self._node.state.me}: {cause}"
+            # An inconclusive check would prevent a return, although the previous entries are compared.
+            return [Finding(problem, "", note=True) if self.declared(name) else doubt(problem)]
         return []
 
     def _has_older_standby(self, name: HierarchyId) -> bool:

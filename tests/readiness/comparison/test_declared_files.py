@@ -7,6 +7,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from agent.api.reports.readiness_checks import effect_of
 from agent.readiness.comparison import needs
 from agent.readiness.comparison.scope import Scope
 from tests.readiness.test_readiness import check_now, pair
@@ -37,8 +38,28 @@ async def test_declared_files_count_like_those_in_compare(tmp_path: Path, monkey
             patch.setattr(standby.readiness.needs, "scope", lambda _name: Scope([settings / "site.conf"]))
             assert (await check_now(standby)).shortfalls == []
             find.side_effect = OSError("systemd does not respond")
+            result = await check_now(standby)
+            assert (result.why_not, result.shortfalls) == ("", [])
+            assert any("systemd does not respond" in note for note in result.notes)
+            collector._declared.clear()
             assert "systemd does not respond" in (await check_now(standby)).why_not
 
         # A standby of 0.7.0 would report every file of the directory as missing.
         owner.node.state.peers[PEER].vocabulary = 7
         assert (await collector._renew_declared(name), collector.trees(name)) == ([], [])
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+@on_loop
+async def test_declared_script_prevents_a_return_only_if_listed(
+    tmp_path: Path, monkeypatch, is_listed: bool
+) -> None:
+    (scripts := tmp_path / "scripts").mkdir()
+    (scripts / "start.sh").write_text("exec shop")
+    monkeypatch.setattr(needs, "find_declared", AsyncMock(return_value=[scripts / "**"]))
+    async with pair(tmp_path) as (owner, standby):
+        monkeypatch.setattr(owner.readiness.needs, "units", lambda _name: ["web.service"])
+        monkeypatch.setattr(owner.readiness.needs._facts, "tree_fingerprints", AsyncMock(return_value={}))
+        monkeypatch.setattr(standby.readiness.needs, "_files", lambda _name: [scripts / "**"] * is_listed)
+        (shortfall,) = (await check_now(standby)).shortfalls
+        assert effect_of(shortfall).prevents_return == is_listed
