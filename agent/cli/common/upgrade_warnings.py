@@ -20,7 +20,9 @@ from agent.cli.common.database_directories import find_uncreated_directories
 from agent.cli.common.derived_settings import describe_new_defaults
 from agent.cli.common.left_behind import describe_left_behind
 from agent.config.model import Config
+from agent.core.ids import NodeId
 from agent.core.model import Resource
+from agent.guided.jobs import find_job_changes
 from agent.server.views.upgrade_plan import parse_release
 from agent.system.files import user_paths
 from agent.system.manual import page
@@ -92,6 +94,7 @@ def find_behaviour_changes(
     )
     yield from describe_new_defaults(config)
     yield from describe_left_behind(config, status)
+    yield from find_job_changes(config, NodeId(status.node))
     yield from _finding(
         _of_kit(config, "mirror", lambda mirror: mirror.fast_resync),
         "fast_resync loses its effect, so {} will resync whole chunks if its bitmap is coarse. The package "

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import tomllib
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from agent.cli.common import derived_settings
 from agent.guided.steps import StepError
+from agent.readiness.jobs.finder import JobFinder
+from recovery_kits.contract import Finding
 from tests.cli.setup.test_required_actions import UNIT, plan
 
 __all__ = ["plan"]
@@ -70,3 +72,10 @@ def test_downgrade_plan_lists_keys_that_end_the_list(plan):
 def test_plan_says_where_to_run_it_if_the_units_cannot_be_inspected(plan, declared, versions):
     declared.side_effect = StepError("systemd does not respond")
     assert "run this command as root on db-01 or db-02 (systemd does not" in plan(UNIT, *versions)
+
+
+def test_only_the_upgrade_plan_lists_unguarded_jobs(plan, monkeypatch):
+    hazard = ("job", Finding("/etc/cron.d/shop:1 has no guard", "guard it"))
+    monkeypatch.setattr(JobFinder, "find_hazards", AsyncMock(return_value=[hazard]))
+    assert "app: /etc/cron.d/shop:1 has no guard, so a standby will be `not ready`" in plan(UNIT)
+    assert "has no guard" not in plan(UNIT, *DOWNGRADE)

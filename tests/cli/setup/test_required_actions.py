@@ -63,8 +63,9 @@ def test_every_required_action_has_detector():
 
 
 @pytest.fixture
-def plan(kage, agent, capsys, monkeypatch):
+def plan(kage, agent, capsys, monkeypatch, tmp_path):
     """Provide a function that returns the plan for a cluster with one resource, `shop`."""
+    monkeypatch.setattr("agent.readiness.jobs.schedules.ROOT", tmp_path)  # The host has no jobs.
 
     def run(resource, installed=("0.7.0", "0.7.0"), target="0.8.0", **hierarchy):
         changes = {f"hierarchy.app.{key}": value for key, value in hierarchy.items()}
