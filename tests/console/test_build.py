@@ -207,7 +207,8 @@ def test_taken_address_is_refused_at_its_field_until_it_is_confirmed(
 ):
     def survey(queries, _own_address):
         gateway = AddressUse(device="eth0", mac="02:00:00:00:00:01")
-        return {"10.1.0.1": gateway for query in queries if query.interface.startswith("10.1.0.1")}
+        addresses = {query.interface.partition("/")[0] for query in queries}
+        return dict.fromkeys(addresses & {"10.1.0.1"}, gateway)
 
     monkeypatch.setattr(taken, "survey_host", survey)
     in_use = message("mistake-vip-in-use", mac="02:00:00:00:00:01", address="10.1.0.1", device="eth0")

@@ -300,6 +300,7 @@ def test_service_can_be_protected_again_with_the_address_that_it_kept(cluster: C
     kage(owner, "protect again --vip 10.1.0.11 --yes")
     kage(owner, "unprotect again --keep-address --yes")
     assert states(standby, "again") == ("inactive", "disabled")
+    assert "has kept 10.1.0.11 for again" in kage(owner, "protect web --vip 10.1.0.11 --yes", 1)
     kage(owner, "protect again --vip 10.1.0.11 --yes")
     assert owner.unit_property("again", "MainPID") == pid
     wait_until(lambda: states(owner, "again-address")[0] == "inactive", TIMEOUT_S, "the unit ends", 0.5)
