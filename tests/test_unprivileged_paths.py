@@ -50,7 +50,7 @@ def create(path: Path, text: str | None = None) -> Path:
     "read",
     [
         lambda path: read_facts(path, follow_links=True).head.decode(),
-        read_settings,
+        lambda path: "".join(read_settings(path)),
         jobs._read,
         lambda path: pem._read(path).decode(),
         lambda path: converted_pem(path) or path.read_text(),

@@ -81,13 +81,18 @@ class StandbyCheck(msgspec.Struct, frozen=True, omit_defaults=True):
     hierarchy: str
     time: float
     shortfalls: list[Shortfall]
-    compared_with: str = ""  # the owner, or "" if the check was inconclusive
-    why_not: str = ""  # the reason why the check was inconclusive
+    compared_with: str = ""  # the owner, or "" if the comparison was inconclusive
+    why_not: str = ""  # the reason why the comparison or a search for hazards was inconclusive
     unproved: list[str] = msgspec.field(default_factory=list)  # the permissions that no dry run has proved
     notes: list[str] = msgspec.field(default_factory=list)  # the differences that do not affect readiness
     service: ServiceView | None = None
     noted: list[Shortfall] = msgspec.field(default_factory=list)  # `notes` with their IDs
     output: str = ""  # the output that explains `why_not`
+
+    @property
+    def is_conclusive(self) -> bool:
+        """Return whether every part of the check that could have found a problem was completed."""
+        return bool(self.compared_with) and not self.why_not
 
 
 class _Basis(NamedTuple):
@@ -275,7 +280,7 @@ class Readiness:
         self, name: HierarchyId, result: StandbyCheck, *, reached_owner: bool, is_requested: bool
     ) -> None:
         lasting = [found for found in result.shortfalls if effect_of(found).alarm is Alarm.NOT_READY]
-        state = ReadinessState.READY if result.compared_with else ReadinessState.UNKNOWN
+        state = ReadinessState.READY if result.is_conclusive else ReadinessState.UNKNOWN
         if any(effect_of(found).lowers_rank for found in result.shortfalls):
             state = ReadinessState.NOT_READY
         basis, schedule = self._schedules[name]
@@ -347,7 +352,7 @@ class Readiness:
             spec.name,
             time.time(),
             shortfalls,
-            compared_with="" if findings.doubts else owner or "",
+            compared_with=(owner or "") if findings.is_compared else "",
             why_not="; ".join(findings.doubts),
             unproved=[describe_with_remedy(tag, note.problem, note.remedy) for tag, note in unproved],
             notes=list(

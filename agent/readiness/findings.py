@@ -11,6 +11,8 @@ from agent.executor.checks.check_runner import without_repeats
 from agent.readiness.records import Shortfall
 from recovery_kits.contract import Finding
 
+HAZARD_SEARCH = "search for hazards"  # the subject of the doubt about such a search that has failed
+
 
 @dataclass
 class SortedFindings:
@@ -20,6 +22,7 @@ class SortedFindings:
     notes: list[Shortfall] = field(default_factory=list)  # The prominent ones come first.
     doubts: list[str] = field(default_factory=list)
     doubt_output: str = ""  # The output that explains the first of the doubts that has any.
+    is_compared: bool = True  # False if a doubt concerns the standby's ability to start the service.
 
 
 def identify_kit_finding(finding: Finding) -> CheckId:
@@ -61,6 +64,7 @@ def sort_findings(
         if not (finding.certain or finding.access or finding.note):
             result.doubts.append(redact(describe_with_remedy(about, finding.problem, finding.remedy)))
             result.doubt_output = result.doubt_output or redact(finding.output)
+            result.is_compared &= about == HAZARD_SEARCH
             continue
         check = identify_kit_finding(finding) if (about, finding) in of_kits else _identify(finding)
         shortfall = to_shortfall(about, finding, check, redact)

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from agent.api.reports.readiness_checks import CheckId, effect_of
+from agent.core.enums import ReadinessState
 from agent.readiness.comparison.hazards import Hazard
 from recovery_kits.contract import Finding
 from tests.readiness.test_readiness import check_now, only_requested_checks, pair  # noqa: F401
@@ -40,6 +41,10 @@ async def test_hazard_is_a_problem_that_prevents_no_return_until_it_is_accepted(
         assert not effect_of(problem).prevents_return
         assert standby.readiness.known.problems_of(standby.me, name) == ["it stays behind"]
         assert await standby.move_targets._find_start_problems(name) == []
-        assert any("Input/output error" in note for note in result.notes)
         needs._may_differ = lambda _name: [Path("/var/lib")]
-        assert (await check_now(standby)).shortfalls == []
+        result = await check_now(standby)
+        assert (result.shortfalls, result.compared_with, result.is_conclusive) == ([], ME, False)
+        assert "Input/output error" in result.why_not
+        assert standby.readiness.records._records[name].state is ReadinessState.UNKNOWN
+        getattr(needs.hazards, role).remove(fail)
+        assert (await check_now(standby)).is_conclusive

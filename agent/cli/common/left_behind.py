@@ -15,6 +15,7 @@ from agent.core.ids import HierarchyId, NodeId
 from agent.executor.factory import KitCreationError, KitFactory
 from agent.readiness.comparison.hazards import find_hazards
 from agent.readiness.comparison.scope import Scope
+from agent.readiness.findings import HAZARD_SEARCH
 from agent.readiness.left_behind.search import EXAMINED_KITS, DataSearch, Setup
 from recovery_kits.contract import Finding
 
@@ -52,7 +53,7 @@ async def _describe(search: DataSearch, node: NodeId, name: HierarchyId) -> list
     findings = [
         Finding(
             f"the data of {name} was not fully examined on {node}: {finding.problem}"
-            if finding.note
+            if about == HAZARD_SEARCH
             else f"the standbys of {name} will be `not ready` (on {node}): {about}: {finding.problem}",
             finding.remedy,
             note=True,

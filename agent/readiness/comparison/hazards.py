@@ -2,7 +2,7 @@
 
 Invariants:
 - A hazard whose path the hierarchy's `may_differ` covers is accepted, and is not reported.
-- A search that fails yields a note, because an inconclusive check would prevent a return.
+- A search that fails makes the readiness unknown. Like a hazard itself, that prevents no return.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from itertools import chain
 from agent.core.ids import HierarchyId
 from agent.executor.checks.check_runner import run_check
 from agent.readiness.comparison.scope import Scope
+from agent.readiness.findings import HAZARD_SEARCH
 from recovery_kits.contract import Finding
 
 SEARCH_TIMEOUT_S = 15.0
@@ -50,4 +51,4 @@ async def _run(search: Search, name: HierarchyId) -> list[Hazard]:
         return []
 
     failures = await run_check(collect, SEARCH_TIMEOUT_S)
-    return [*hazards, *(("", replace(failure, note=True)) for failure in failures)]
+    return [*hazards, *((HAZARD_SEARCH, failure) for failure in failures)]

@@ -11,6 +11,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 import math
 import time
@@ -146,6 +147,8 @@ class FileHistory:
             wanted = [path for path in dict.fromkeys((*paths, *known)) if not is_distributed(path)]
             if not wanted:
                 return {}
+            if len(set(paths)) > MAX_RECORDS:  # `follow` would copy only a part of the changes.
+                raise OSError(errno.E2BIG, f"{name} needs more than {MAX_RECORDS} files")
             ours = await self._scan(name, wanted[:MAX_RECORDS])
         # The lock is free meanwhile, because the peer may be comparing a hierarchy that this node owns.
         reply = await self._rpc.call(owner, EXCHANGE, Sides(name, ours))

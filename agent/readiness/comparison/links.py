@@ -17,7 +17,6 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from itertools import islice
 from pathlib import Path
 
 import msgspec
@@ -26,15 +25,14 @@ from agent.api.reports.readiness_checks import CheckId
 from agent.core.text.phrases import message
 from agent.executor.checks.check_runner import own_finding
 from agent.executor.starts.data_placement import links_of, resolve
+from agent.readiness.comparison.file_facts import MAX_HASHED_BYTES
 from agent.readiness.comparison.scope import Scope, always_differs, is_distributed, is_host_wide
 from agent.readiness.comparison.usage import CONTENT, is_required
 from agent.system.files import user_paths
 from agent.system.text import shell_word
 from recovery_kits.contract import Finding
 
-MAX_SETTINGS_BYTES = 256 * 1024
-MAX_TOTAL_CHARS = 2 * 1024 * 1024  # A compared directory may hold much code. Units and /etc are read first.
-MAX_NAMED_PATHS = 2_000
+CHUNK_BYTES = 256 * 1024  # A regular expression keeps all other threads waiting while it scans one chunk.
 _COMMENT = re.compile(r"^[ \t]*[#;].*", re.MULTILINE)
 _ABSOLUTE = re.compile(r"(?<![\w./-])(?:-\w?)?(/[\w@+][\w./@+-]*)")
 _INCLUDE = re.compile(r"""include\w*[ \t=("']+([\w./@+-]+)(?![^\s;"')])""", re.IGNORECASE)
@@ -70,18 +68,14 @@ def find_named_paths(files: Iterable[Path], instances: Collection[str] = ()) -> 
 
     `instances` are the values of `%i` in the units.
     """
-    of_settings = list[Path]()
+    of_settings = dict[str, None]()
     units = list[str]()
-    remaining = MAX_TOTAL_CHARS
-    for file in sorted(set(files), key=_reading_order):
-        text = read_settings(file)
-        remaining -= len(text)
-        if remaining < 0:
-            break
-        if _UNIT_FILE.fullmatch(str(file)):
-            units += [text.replace("%i", value).replace("%I", value) for value in instances] or [text]
-        else:
-            of_settings += map(Path, _ABSOLUTE.findall(text))
+    for file in sorted(set(map(str, files))):
+        for text in read_settings(file):
+            if _UNIT_FILE.fullmatch(file):
+                units += [text.replace("%i", value).replace("%I", value) for value in instances] or [text]
+            else:
+                of_settings.update(dict.fromkeys(_ABSOLUTE.findall(text)))
     text = "\n".join(units)
     directories = list(map(Path, _WORKING_DIRECTORY.findall(text)))
     words = re.findall(r"[\w./@+-]+", " ".join(_COMMAND.findall(text)))
@@ -89,8 +83,8 @@ def find_named_paths(files: Iterable[Path], instances: Collection[str] = ()) -> 
     of_units += [directory / word for directory in directories for word in words]
     named = dict.fromkeys(of_units, True)
     for path in of_settings:
-        named.setdefault(path, False)
-    return dict(islice(named.items(), MAX_NAMED_PATHS))
+        named.setdefault(Path(path), False)
+    return named
 
 
 def find_deployment(
@@ -145,14 +139,11 @@ def compare_links(links: Iterable[DeployedLink], owner: str, standby: str) -> li
 
 def find_included_files(settings: Iterable[Path]) -> set[Path]:
     """Return the existing files that settings include by name, directly or through each other."""
-    pending = sorted(set(settings), key=_reading_order, reverse=True)
+    pending = list(set(settings))
     included = set[Path]()
-    remaining = MAX_TOTAL_CHARS
-    while pending and remaining > 0 and len(included) < MAX_NAMED_PATHS:
+    while pending:
         file = pending.pop()
-        text = read_settings(file)
-        remaining -= len(text)
-        for name in _INCLUDE.findall(text):
+        for name in {name for text in read_settings(file) for name in _INCLUDE.findall(text)}:
             path = Path(os.path.normpath(file.parent / name))
             if path not in included and _may_include(file, path):
                 included.add(path)
@@ -168,18 +159,16 @@ def _may_include(settings: Path, path: Path) -> bool:
     return False
 
 
-def _reading_order(file: Path) -> tuple[bool, bool, str]:
-    name = str(file)
-    return not _UNIT_FILE.fullmatch(name), not name.startswith("/etc/"), name
+def read_settings(file: Path | str) -> Iterator[str]:
+    """Yield the text of a regular file without its comments, in chunks of whole lines.
 
-
-def read_settings(file: Path) -> str:
-    """Return the text of a small regular file without its comments, or ""."""
-    with suppress(OSError):  # The comparison of the file itself reports this.
-        if file.is_file() and file.stat().st_size <= MAX_SETTINGS_BYTES:
-            content = user_paths.read_bytes(file, MAX_SETTINGS_BYTES)
-            return "" if b"\0" in content else _COMMENT.sub("", content.decode(errors="replace"))
-    return ""
+    A binary file yields nothing, and neither does one that is so large that it must be data.
+    """
+    with suppress(OSError), user_paths.open_file(file) as opened:  # The file's comparison reports an error.
+        if os.fstat(opened.fileno()).st_size > MAX_HASHED_BYTES:
+            return
+        while (chunk := opened.read(CHUNK_BYTES) + opened.readline(CHUNK_BYTES)) and b"\0" not in chunk:
+            yield _COMMENT.sub("", chunk.decode(errors="replace"))
 
 
 def _is_relevant(link: Path, scope: Scope) -> bool:

@@ -27,11 +27,10 @@ from agent.system.processes import procfs
 from agent.system.text import is_nameable
 from recovery_kits.filesystem.mounts import read_mounts
 
-MAX_OBSERVED_FILES = 10_000
+MAX_OBSERVED_FILES = 50_000
 MAX_FILES_PER_DIRECTORY = 5  # If an application has read more in a directory of /etc, one entry selects it.
 MAX_REQUIRED_FILES = 20  # The limit for one application's directory outside /etc.
 DRAIN_S = 1.0  # The time for the events that are still queued when an observation ends.
-_MAX_DESCRIPTORS = 32  # A process opens its logs first.
 _FILESYSTEMS = ("/", "/etc", "/usr", "/usr/local", "/opt", "/srv", "/home", "/var", "/var/lib", "/var/www")
 _EVENT = struct.Struct("IBBHQii")  # struct fanotify_event_metadata, which ends with a descriptor and a PID
 _FAN_CLOEXEC, _FAN_NONBLOCK, _FAN_CLOSE_NOWRITE, _FAN_OPEN_EXEC = 0x1, 0x2, 0x10, 0x1000
@@ -267,7 +266,7 @@ def find_log_directories(pid: int) -> set[str]:
     """Return the directories below /var/log in which a process has files open."""
     found = set[str]()
     with suppress(OSError):  # The process has exited.
-        for _, target in procfs.read_descriptors(pid, _MAX_DESCRIPTORS):
+        for _, target in procfs.read_descriptors(pid):
             directory = target.rpartition("/")[0]
             if directory.startswith("/var/log/") and is_nameable(directory):
                 found.add(directory)

@@ -15,7 +15,6 @@ import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -30,7 +29,6 @@ from recovery_kits.contract import Finding
 
 ACCOUNTS = "accounts"  # the subject of the findings
 SHADOW = Path("/etc/shadow")
-MAX_OWNED_ENTRIES = 1_000
 MAX_REPORTED = 10
 _DAY_S = 86_400
 
@@ -74,9 +72,9 @@ class Accounts:
                 os.scandir(root) as entries,
             ):
                 owners.add(root.stat().st_uid)
-                owners.update(
-                    entry.stat(follow_symlinks=False).st_uid for entry in islice(entries, MAX_OWNED_ENTRIES)
-                )
+                for entry in entries:
+                    with suppress(FileNotFoundError):  # The application has just deleted it.
+                        owners.add(entry.stat(follow_symlinks=False).st_uid)
         data = Scope(moving=roots)
         return {
             name: account

@@ -13,6 +13,7 @@ import stat
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
@@ -23,8 +24,8 @@ from agent.readiness.comparison.scope import Scope, is_leftover
 from agent.system.files import user_paths
 from agent.system.text import is_nameable
 
-MAX_ENTRIES = 50_000
-MAX_TOTAL_BYTES = 1 << 30
+MAX_CODE_FILES = 100_000  # Other files, such as images, do not count.
+MAX_TOTAL_BYTES = 4 << 30
 MAX_CACHED_TREES = 256
 _CODE = re.compile(
     r".*\.(py|php|inc|rb|erb|p[lm]|[cm]?js|tsx|lua|sh|cgi|[jwe]ar|class|jsp|dll|beam|so[.\d]*)"
@@ -52,6 +53,15 @@ class CodeTree(msgspec.Struct, frozen=True):
     root: str
     releases: tuple[str, ...] = ()  # The targets of links such as `current`. Their siblings are not compared.
     has_pages: bool = False  # Without replicated data, each node may serve pages of its own.
+
+
+class _CodeFile(NamedTuple):
+    """A file of code, with the attributes that reveal a change."""
+
+    path: str
+    inode: int
+    size: int
+    changed_ns: int
 
 
 def is_code(path: str) -> bool:
@@ -85,14 +95,14 @@ def holds_code(path: str) -> bool:
 
 def find_served_directories(settings: Iterable[str]) -> list[Path]:
     """Return the document roots and working directories that `settings` name, if they may hold code."""
-    named = {path for file in settings for path in _SERVED.findall(read_settings(Path(file)))}
+    named = {path for file in settings for text in read_settings(file) for path in _SERVED.findall(text)}
     real = {Path(os.path.realpath(path)) for path in named}
     return sorted(path for path in real if _APPLICATION_DIRECTORY.fullmatch(str(path)) and path.is_dir())
 
 
 def list_code(tree: CodeTree, scope: Scope) -> list[str]:
     """Return the files of code in a directory. May raise OSError."""
-    return [path for path, _ in _list_code(tree, scope, ())]
+    return [file.path for file in _list_code(tree, scope, ())]
 
 
 def find_releases(root: Path) -> tuple[str, ...]:
@@ -118,8 +128,10 @@ class CodeDigests:
     def total(self, tree: CodeTree, scope: Scope, packaged: Collection[str]) -> str:
         """Return one digest of all code in a directory, except the `packaged` files."""
         files = _list_code(tree, scope, packaged)
-        stamps = [(path, status.st_ino, status.st_size, status.st_ctime_ns) for path, status in files]
-        stamp = hashlib.sha256(repr(stamps).encode()).digest()
+        hasher = hashlib.sha256()
+        for file in files:
+            hasher.update(repr(file).encode())
+        stamp = hasher.digest()
         if self._totals.get(tree, (b"", ""))[0] != stamp:
             if len(self._totals) >= MAX_CACHED_TREES:
                 self._totals.clear()
@@ -132,18 +144,19 @@ class CodeDigests:
         return _hash_files(_list_code(tree, scope, packaged))
 
 
-def _list_code(tree: CodeTree, scope: Scope, packaged: Collection[str]) -> list[tuple[str, os.stat_result]]:
-    files = list[tuple[str, os.stat_result]]()
-    for number, entry in enumerate(_walk(tree, scope)):
-        if number >= MAX_ENTRIES:
-            raise OSError(errno.E2BIG, f"it has more than {MAX_ENTRIES} files", tree.root)
+def _list_code(tree: CodeTree, scope: Scope, packaged: Collection[str]) -> list[_CodeFile]:
+    files = list[_CodeFile]()
+    for entry in _walk(tree, scope):
+        is_named = is_code(entry.name) or (tree.has_pages and _PAGES.fullmatch(entry.name))
+        if (not is_named and "." in entry.name) or entry.path in packaged:
+            continue
         with suppress(FileNotFoundError):
             status = entry.stat(follow_symlinks=False)
-            has_name = is_code(entry.name) or (tree.has_pages and is_page(entry.name))
-            is_named = stat.S_ISREG(status.st_mode) and has_name
-            if (is_program(entry.name, status) or is_named) and entry.path not in packaged:
-                files.append((entry.path, status))
-    return sorted(files, key=lambda file: file[0])
+            if stat.S_ISREG(status.st_mode) and (is_named or status.st_mode & stat.S_IXUSR):
+                files.append(_CodeFile(entry.path, status.st_ino, status.st_size, status.st_ctime_ns))
+        if len(files) > MAX_CODE_FILES:
+            raise OSError(errno.E2BIG, f"it has more than {MAX_CODE_FILES} files of code", tree.root)
+    return sorted(files)
 
 
 def _walk(tree: CodeTree, scope: Scope) -> Iterator[os.DirEntry[str]]:
@@ -176,10 +189,12 @@ def _is_generated(directory: Path, root: str) -> bool:
     return directory.with_name(f"{name}.war").exists()  # A servlet container unpacks the archive.
 
 
-def _hash_files(files: Collection[tuple[str, os.stat_result]]) -> dict[str, str]:
-    if sum(status.st_size for _, status in files if status.st_size <= MAX_HASHED_BYTES) > MAX_TOTAL_BYTES:
+def _hash_files(files: Collection[_CodeFile]) -> dict[str, str]:
+    if sum(file.size for file in files if file.size <= MAX_HASHED_BYTES) > MAX_TOTAL_BYTES:
         raise OSError(errno.E2BIG, f"it has more than {MAX_TOTAL_BYTES >> 30} GiB of code")
-    digests = {path: code_digest(read_facts(path, details=[Detail.SHARED_DIGEST])) for path, _ in files}
+    digests = {
+        file.path: code_digest(read_facts(file.path, details=[Detail.SHARED_DIGEST])) for file in files
+    }
     return {path: digest for path, digest in digests.items() if digest is not None}
 
 

@@ -34,9 +34,9 @@ def find_named_credentials(settings: Collection[str]) -> list[str]:
     included = set[str]()
     active = list[Path]()
     for file in files:
-        text = read_settings(file)
-        included.update(_INCLUDED_SNIPPET.findall(text))
-        if file.parent.name != "snippets" and not _DISABLES_TLS.search(text):
+        texts = list(read_settings(file))
+        included.update(name for text in texts for name in _INCLUDED_SNIPPET.findall(text))
+        if file.parent.name != "snippets" and not any(map(_DISABLES_TLS.search, texts)):
             active.append(file)
     active += [file for file in files if any(map(file.match, included))]
     named = {str(resolve(path)) for path in find_named_paths(active) if path.is_relative_to(ETC)}

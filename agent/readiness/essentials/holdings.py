@@ -9,9 +9,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.readiness.comparison.discovery import MAX_PROCESSES
 from agent.readiness.comparison.usage import is_archive
 from agent.readiness.essentials.observations import find_archive, is_scratch
+from agent.readiness.essentials.processes import select_processes
 from agent.readiness.essentials.units import shares_root
 from agent.system.processes import procfs
 from agent.system.systemd.start_effects import StartEffects
@@ -20,7 +20,7 @@ from agent.system.text import is_nameable
 from recovery_kits.linux.sockets import socket_inodes
 
 PROPERTIES = ("PIDFile", "InactiveExitTimestampMonotonic")
-MAX_DESCRIPTORS = 256  # The limit for one process, which opens its lasting files first.
+MAX_DESCRIPTORS = 65_536  # The limit for one process, which opens its lasting files first.
 
 
 class Holdings(NamedTuple):
@@ -34,7 +34,7 @@ class Holdings(NamedTuple):
 
 def find_holdings(properties: Properties, pids: Sequence[int]) -> Holdings:
     """Return the holdings of a unit with the processes `pids`."""
-    members = [] if has_own_root(properties) else list(filter(shares_root, pids[:MAX_PROCESSES]))
+    members = [] if has_own_root(properties) else list(filter(shares_root, select_processes(pids)))
     opened = {entry for pid in members for entry in _list_open_files(pid)}
     kept = {path for path, is_writable in opened if is_writable}
     if members:

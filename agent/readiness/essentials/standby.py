@@ -12,7 +12,6 @@ import asyncio
 import hashlib
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -61,7 +60,7 @@ from recovery_kits.contract import Finding, Run
 from recovery_kits.sdk.output import read_output
 from recovery_kits.systemd.unit import QUERY_ERRORS
 
-MAX_SUSPECTS = 2_000
+SUSPECTS_PER_REQUEST = 2_000
 MAX_REPORTED_FILES = 10
 MAX_NAMED_FILES = 5
 MAX_CONCURRENT_CHECKS = 1  # The owner handles few requests at a time, and the comparison of files needs most.
@@ -136,6 +135,8 @@ class EssentialsCheck:
         if not self._host.has_essentials(name):
             return []
         essentials = await self._fetch(owner, name, is_fresh=False)
+        for root, reason in essentials.uncompared.items():
+            raise ValueError(_describe_uncompared(name, root, f"on {owner}, {reason}"))
         found = [await self._find_differing(owner, name, tree, digest) for tree, digest in essentials.code]
         return [path for differing in found for path in differing]
 
@@ -211,22 +212,29 @@ class EssentialsCheck:
         for entry in self._uses(name):
             if entry.name == TREE and is_distributed(str(entry)):
                 observed += await self._host.packaged_files(str(entry.parent))
+        found = _Found()
         for tree, _ in essentials.code:
-            with suppress(OSError):  # The comparison of the code reports this.
+            try:
                 observed += await self._host.disk.run(partial(list_code, tree, scope))
+            except OSError as error:
+                found.append(
+                    (USES, doubt(_describe_uncompared(name, tree.root, error.strerror or str(error))))
+                )
         compared = _compared_files(needs)
         observed += await self._host.disk.run(partial(find_named_credentials, compared))
         suspects = await self._host.disk.run(
             lambda: _find_suspects(_list_uses(units, listed, observed, compared), compared, scope)
         )
-        if not suspects:
-            return []
         own = sorted({package for names in packages.values() for package in names})
-        confirmation = await self._rpc.call(owner, CONFIRM, Suspects([item.use for item in suspects], own))
-        if confirmation.error:
-            raise ValueError(confirmation.error)
-        confirmed = [suspect for suspect in suspects if suspect.use.path in confirmation.files]
-        return (await self._judge(owner, confirmed, confirmation))[:MAX_REPORTED_FILES] if confirmed else []
+        while suspects and len(found) < MAX_REPORTED_FILES:
+            batch = suspects[:SUSPECTS_PER_REQUEST]
+            del suspects[:SUSPECTS_PER_REQUEST]
+            confirmation = await self._rpc.call(owner, CONFIRM, Suspects([item.use for item in batch], own))
+            if confirmation.error:
+                raise ValueError(confirmation.error)
+            if confirmed := [suspect for suspect in batch if suspect.use.path in confirmation.files]:
+                found += await self._judge(owner, confirmed, confirmation)
+        return found[:MAX_REPORTED_FILES]
 
     async def _judge(self, owner: NodeId, suspects: Sequence[_Suspect], confirmation: Confirmation) -> _Found:
         """Return a problem for each of the owner's files whose fault no other version or release explains."""
@@ -320,10 +328,7 @@ class EssentialsCheck:
                 continue
             if differing := {path: differing[path] for path in differing if path not in compared}:
                 findings.append(self._describe_code(owner, name, tree.root, differing))
-        findings += [
-            Finding(f"cannot compare the code in {root}: {reason}", "", note=True)
-            for root, reason in uncompared.items()
-        ]
+        findings += [doubt(_describe_uncompared(name, root, reason)) for root, reason in uncompared.items()]
         return [(USES, finding) for finding in findings]
 
     async def _find_differing(self, owner: NodeId, name: str, tree: CodeTree, digest: str) -> dict[str, bool]:
@@ -339,7 +344,7 @@ class EssentialsCheck:
             theirs = reply.digests
             ours = await self._host.file_digests(name, tree)
             paths = sorted(path for path in {*ours, *theirs} if ours.get(path) != theirs.get(path))
-            self._differing[tree.root] = totals, {path: path in theirs for path in paths[:MAX_SUSPECTS]}
+            self._differing[tree.root] = totals, {path: path in theirs for path in paths}
         return self._differing[tree.root][1]
 
     def _describe_code(self, owner: NodeId, name: str, root: str, differing: Mapping[str, bool]) -> Finding:
@@ -351,6 +356,13 @@ class EssentialsCheck:
             command = f"kage ready {name} --copy {' '.join(map(shell_word, paths))}"
             remedy = f"if the code on {owner} is right, run `{command}`; otherwise {remedy}"
         return _finding(CheckId.CODE_DIFFERS, problem, remedy)
+
+
+def _describe_uncompared(name: str, root: str, reason: str) -> str:
+    return (
+        f"cannot compare the code in {root}: {reason} "
+        f"(to omit this directory or a part of it, run `kage ready {name} --accept DIRECTORY`)"
+    )
 
 
 def _compared_files(needs: OwnerNeeds) -> set[str]:
@@ -412,10 +424,7 @@ def _find_suspects(
         ):
             affected = use if user else FileUse(use.path, (), use.is_program, use.needs_grant)
             suspects[key] = _Suspect(about, affected, fault, user)
-    # Packages contain many empty files, which must not displace the others.
-    return sorted(suspects.values(), key=lambda suspect: suspect.use.path.endswith("/__init__.py"))[
-        :MAX_SUSPECTS
-    ]
+    return list(suspects.values())
 
 
 def _finding(check: CheckId, problem: Phrase, remedy: str) -> Finding:

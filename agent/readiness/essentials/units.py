@@ -12,9 +12,9 @@ from pathlib import Path
 import msgspec
 
 from agent.executor.starts.data_placement import is_on_system_disk
-from agent.readiness.comparison.discovery import MAX_PROCESSES
 from agent.readiness.comparison.scope import Scope
 from agent.readiness.comparison.usage import find_loaded_code, find_log_directories
+from agent.readiness.essentials.processes import select_processes
 from agent.system.processes import procfs
 from agent.system.systemd import start_effects
 from agent.system.systemd.start_effects import STARTS, StartEffects, list_programs
@@ -81,8 +81,9 @@ def describe_unit(
     """Return the needs of a unit with the processes `pids`. This blocks."""
     commands = parse_commands(properties, *STARTS)
     is_on_host = not has_own_root(properties)
-    listeners = _find_listeners(pids[:MAX_PROCESSES])
-    pids = [pid for pid in pids[:MAX_PROCESSES] if shares_root(pid)]
+    pids = select_processes(pids)
+    listeners = _find_listeners(pids)
+    pids = [pid for pid in pids if shares_root(pid)]
     uids = {uid for pid in pids for uid in _read_uid(pid)}
 
     started = min((at for pid in pids for at in _read_start_time(pid)), default=0.0)

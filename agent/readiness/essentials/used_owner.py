@@ -21,7 +21,7 @@ from agent.core.ids import HierarchyId
 from agent.readiness.comparison.file_facts import MAX_HEAD_BYTES, Detail, find_owner_names, read_facts
 from agent.readiness.comparison.packages import PackageDatabase
 from agent.readiness.comparison.scope import is_distributed
-from agent.readiness.comparison.usage import is_archive
+from agent.readiness.comparison.usage import MAX_OBSERVED_FILES, is_archive
 from agent.readiness.essentials.code import holds_code
 from agent.readiness.essentials.faults import Fault, FileUse, Permissions
 from agent.readiness.essentials.holdings import Holdings
@@ -32,7 +32,6 @@ from recovery_kits.contract import Run
 from recovery_kits.sdk.output import read_output
 from recovery_kits.systemd.unit import QUERY_ERRORS
 
-MAX_DIGESTS = 200  # The limit for one hierarchy.
 _MAX_BYTES = 16 << 20
 
 
@@ -186,7 +185,7 @@ def compute_digest(path: str) -> str:
     return _read_digest(path, (status.st_ino, status.st_size, status.st_ctime_ns))
 
 
-@lru_cache(maxsize=4 * MAX_DIGESTS)
+@lru_cache(maxsize=MAX_OBSERVED_FILES)
 def _read_digest(path: str, _stamp: tuple[int, ...]) -> str:
     facts = read_facts(path, details=[Detail.SHARED_DIGEST], follow_links=True)
     return facts.details.get(Detail.SHARED_DIGEST, "")

@@ -27,7 +27,7 @@ from agent.readiness.comparison.discovery import packages_of
 from agent.readiness.comparison.links import find_named_paths
 from agent.readiness.comparison.packages import Package, PackageDatabase
 from agent.readiness.comparison.scope import Scope, is_distributed, selects
-from agent.readiness.comparison.usage import is_archive
+from agent.readiness.comparison.usage import MAX_OBSERVED_FILES, is_archive
 from agent.readiness.essentials.code import CodeTree
 from agent.readiness.essentials.faults import Fault, FileUse, Permissions, name_fault
 from agent.readiness.essentials.observations import Observation, extend_observation, is_byproduct
@@ -35,7 +35,6 @@ from agent.readiness.essentials.units import UnitNeeds
 from agent.readiness.essentials.used_owner import (
     EXAMINE,
     GET_USED,
-    MAX_DIGESTS,
     Inquiry,
     OwnerFacts,
     UsedPaths,
@@ -45,8 +44,7 @@ from agent.system.blocking import DiskRunner
 from agent.system.text import shell_word
 from recovery_kits.contract import Finding
 
-MAX_SUSPECTS = 2_000
-MAX_DIRECTORIES = 200
+MAX_STATE_DIGESTS = 200  # A difference in the files that the units write is only a note.
 MAX_REPORTED = 10
 MAX_NAMED_FILES = 5
 # These files name a PID file to find its process, and do not configure where the program keeps it.
@@ -69,9 +67,13 @@ class Subject:
     code: Sequence[CodeTree] = ()
     superseded: Sequence[str] = ()  # The entries of `uses` that lie in an earlier release.
 
+    def is_left_out(self, path: str) -> bool:
+        """Return whether the operator has accepted or replicated a path. This blocks."""
+        return self.scope.accepts(path) or self.scope.moves(Path(path))
+
     def is_exempt(self, path: str) -> bool:
         """Return whether a path needs no finding of this check. This blocks."""
-        if path in self.reported or self.scope.accepts(path) or self.scope.moves(Path(path)):
+        if path in self.reported or self.is_left_out(path):
             return True
         releases = tuple(f"{release}/" for tree in self.code for release in tree.releases)
         parents = tuple(f"{Path(release).parent}/" for release in releases)
@@ -93,6 +95,7 @@ class _Suspects:
     digests: dict[str, str]  # The files that exist here, and that no other comparison reads.
     written: frozenset[str]
     directories: dict[str, tuple[str, list[str]]]  # The missing ones, with the unit's user and its files.
+    is_cut: bool  # The observation has reached its limit, and most of it still counts.
 
 
 class UsedPathsCheck:
@@ -113,8 +116,9 @@ class UsedPathsCheck:
         if used.error:
             raise ValueError(used.error)
         suspects = await self._disk.run(lambda: _find_suspects(subject, used, self._store(subject, used)))
+        doubts = [_describe_cut(subject)] if suspects.is_cut else []
         if not (suspects.faults or suspects.digests or suspects.directories):
-            return []
+            return doubts
         own = {name for unit in subject.units for name in await packages_of(self._packages, unit.origins)}
         inquiry = Inquiry(
             hierarchy=subject.name,
@@ -127,7 +131,7 @@ class UsedPathsCheck:
         if facts.error:
             raise ValueError(facts.error)
         findings = await self._judge_directories(subject, suspects, facts)
-        return findings + await self._judge_files(subject, suspects, facts, own)
+        return findings + await self._judge_files(subject, suspects, facts, own) + doubts
 
     def _store(self, subject: Subject, used: UsedPaths) -> Observation:
         """Merge the owner's observation into this node's, and return the result. This blocks."""
@@ -232,22 +236,28 @@ def _find_suspects(subject: Subject, used: UsedPaths, observation: Observation) 
     # It is unknown which unit reads a file, so a process of root in any of them may do so.
     is_assisted = any(unit.has_root_process or unit.start_user == "root" for unit in units)
     readers = () if is_assisted else tuple(sorted({user for unit in units for user in unit.users}))
-    state = [path for path in observation.written if not (is_byproduct(path) or is_archive(path))]
+    state = frozenset(path for path in observation.written if not (is_byproduct(path) or is_archive(path)))
     paths = {*observation.read, *used.archives, *state}.difference(subject.compared)
     permissions = Permissions()
     faults = dict[str, Fault]()
     digests = dict[str, str]()
+    hashed_state = 0
     for path in sorted(paths, key=lambda path: (not is_archive(path), is_distributed(path), path)):
         result = permissions.find_fault(FileUse(path, readers))
         if result is not None:
-            if len(faults) < MAX_SUSPECTS and not subject.is_exempt(path):
+            if not subject.is_exempt(path):
                 faults[path] = result[0]
-        elif len(digests) < MAX_DIGESTS and subject.is_uncovered(path) and not subject.is_exempt(path):
+        elif path in state and hashed_state >= MAX_STATE_DIGESTS:
+            continue
+        elif subject.is_uncovered(path) and not subject.is_exempt(path):
+            hashed_state += path in state
             with suppress(FileNotFoundError, PermissionError):
                 digests[path] = compute_digest(path)
-    return _Suspects(
-        readers, faults, digests, frozenset(state), _find_directories(subject, used, observation)
+    is_cut = any(
+        len(listed) >= MAX_OBSERVED_FILES and 2 * sum(map(subject.is_left_out, listed)) < len(listed)
+        for listed in (observation.read, observation.written)
     )
+    return _Suspects(readers, faults, digests, state, _find_directories(subject, used, observation), is_cut)
 
 
 def _find_directories(
@@ -263,7 +273,7 @@ def _find_directories(
     for path in kept:
         files[str(Path(path).parent)].append(path)
     missing = [path for path in sorted(files) if not (Path(path).exists() or subject.is_exempt(path))]
-    return {path: (kept[files[path][0]], files[path]) for path in missing[:MAX_DIRECTORIES]}
+    return {path: (kept[files[path][0]], files[path]) for path in missing}
 
 
 def _is_named(file: str, named: Collection[str]) -> bool:
@@ -300,6 +310,14 @@ def _describe_state(subject: Subject, paths: Sequence[str]) -> list[Finding]:
         f"or run {_accept_command(subject, min(paths))}"
     )
     return [replace(own_finding(problem, remedy), code=CheckId.UNREPLICATED, note=True)]
+
+
+def _describe_cut(subject: Subject) -> Finding:
+    return Finding(
+        f"the units were seen to use more than the {MAX_OBSERVED_FILES} files that can be recorded",
+        f"replicate the directory with most of them, or run {_accept_command(subject, 'DIRECTORY')}",
+        certain=False,
+    )
 
 
 def _describe(path: str, fault: Phrase) -> Phrase:

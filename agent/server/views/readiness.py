@@ -139,7 +139,7 @@ def _standby_view(
     notes += [note_view(text, CheckId.UNPROVED) for text in check.unproved]
     return StandbyView(
         node=node,
-        ready=False if shortfalls else True if check.compared_with else None,
+        ready=False if shortfalls else True if check.is_conclusive else None,
         why_unknown=check.why_not,
         output=check.output,
         compared_with=check.compared_with or None,

@@ -100,10 +100,11 @@ def test_other_or_missing_link_is_a_finding_whose_command_repairs_it(root: Path)
     assert compare_links(theirs, "a", "b") == []
 
 
-def test_units_are_read_before_the_limit_is_reached(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(links, "MAX_TOTAL_CHARS", 1_000)
-    files = [*write(root, "a.py", "/unread " * 200), *write(root, "z.service", "WorkingDirectory=/opt/z")]
-    assert find_named_paths(files) == {Path("/opt/z"): True}
+def test_path_is_found_at_the_end_of_large_settings_with_many_paths(root: Path) -> None:
+    text = "".join(f"root /srv/site{number};{' ' * 700}\n" for number in range(3_100))
+    assert list(find_named_paths(write(root, "sites.conf", text))) == [
+        Path(f"/srv/site{number}") for number in range(3_100)
+    ]
 
 
 def test_random_settings_yield_only_absolute_paths(tmp_path: Path) -> None:

@@ -1,0 +1,110 @@
+"""Tests that a limit never hides a problem, and that an ordinary server reaches none."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from unittest.mock import AsyncMock
+
+import pytest
+
+from agent.readiness.comparison.scope import Scope
+from agent.readiness.essentials import code, observations, owner, processes, used_standby
+from agent.readiness.essentials import standby as standby_module
+from agent.readiness.essentials.units import UnitNeeds
+from agent.readiness.findings import sort_findings
+from tests.readiness.test_essentials import NEEDS, standby
+from tests.readiness.test_used_paths import Pair
+from tests.support.waiting import on_loop
+
+UNIT = UnitNeeds(tag="web", unit="web.service")
+
+
+@pytest.fixture
+def pair(tmp_path, monkeypatch):
+    monkeypatch.setattr(observations, "_SCRATCH", re.compile(r"/cache/"))  # The files lie in /tmp.
+    return Pair(tmp_path)
+
+
+def find_doubts(found):
+    return sort_findings([], found, redact=str).doubts
+
+
+@on_loop
+async def test_code_that_the_owner_cannot_compare_is_unknown_and_holds_settings():
+    check = standby(UNIT)
+    check._rpc.call = AsyncMock(return_value=owner.Essentials(uncompared={"/opt/app": "too many files"}))
+    (doubt,) = find_doubts(await check.check("a", "app", NEEDS, is_fresh=True))
+    assert "/opt/app: on a, too many files" in doubt
+    assert "--accept" in doubt
+    with pytest.raises(ValueError, match="too many files"):
+        await check.find_differing_code("a", "app")
+
+
+@on_loop
+async def test_code_that_times_out_on_the_standby_is_unknown(tmp_path):
+    check = standby(UNIT)
+    check._rpc.call = AsyncMock(return_value=owner.Essentials(code=[(code.CodeTree(str(tmp_path)), "1")]))
+    check._host.total_digest = AsyncMock(side_effect=TimeoutError(110, "the disk did not respond"))
+    assert find_doubts(await check.check("a", "app", NEEDS, is_fresh=True))
+
+
+def test_only_files_of_code_count_towards_the_limit(tmp_path, monkeypatch):
+    monkeypatch.setattr(code, "MAX_CODE_FILES", 2)
+    for name in ("a.php", "b.php", "1.jpg", "2.jpg", "README"):
+        (tmp_path / name).touch()
+    assert len(code.list_code(code.CodeTree(str(tmp_path)), Scope())) == 2
+    (tmp_path / "c.php").touch()
+    with pytest.raises(OSError, match="more than 2 files of code"):
+        code.list_code(code.CodeTree(str(tmp_path)), Scope())
+
+
+@pytest.mark.parametrize("needed", [[], ["lib9.so"]])
+@on_loop
+async def test_faults_that_both_nodes_share_hide_no_other_fault(tmp_path, monkeypatch, needed):
+    monkeypatch.setattr(standby_module, "SUSPECTS_PER_REQUEST", 3)
+    unit = UnitNeeds(tag="web", unit="web.service", libraries=[f"{tmp_path}/lib{n}.so" for n in range(10)])
+    paths = [f"{tmp_path}/{name}" for name in needed]
+
+    async def call(_owner, method, request):
+        if method is owner.GET_ESSENTIALS:
+            return owner.Essentials(units=[unit])
+        return owner.Confirmation(files={use.path: "" for use in request.files if use.path in paths})
+
+    check = standby(unit)
+    check._rpc.call = call
+    assert [finding.path for _, finding in await check.check("a", "app", NEEDS, is_fresh=True)] == paths
+
+
+@pytest.mark.slow
+@on_loop
+async def test_last_of_many_archives_is_compared(pair):
+    names = " ".join(f"lib/{number:03}.jar" for number in range(250))
+    pair.owner.write(names)
+    pair.standby.write(names)
+    pair.standby.write("lib/249.jar", "other")
+    pair.observe(names)
+    assert [finding.path for finding in await pair.check()] == [f"{pair.root}/lib/249.jar"]
+
+
+@on_loop
+async def test_observation_at_its_limit_is_unknown_until_a_part_is_accepted(pair, monkeypatch):
+    for module in (observations, used_standby):
+        monkeypatch.setattr(module, "MAX_OBSERVED_FILES", 2)
+    pair.owner.write("many/a many/b z")
+    pair.standby.write("many/a many/b")
+    pair.observe("many/a many/b z")
+    assert [finding.certain for finding in await pair.check()] == [False]
+    assert await pair.check(scope=Scope([pair.root / "many"])) == []
+
+
+def test_many_workers_hide_no_other_kind_of_process(monkeypatch):
+    monkeypatch.setattr(processes, "MAX_ALIKE_PROCESSES", 2)
+    children = [subprocess.Popen(["sleep", seconds]) for seconds in ("60", "60", "60", "61")]
+    try:
+        pids = [process.pid for process in children]
+        assert processes.select_processes(pids) == [*pids[:2], pids[3]]
+    finally:
+        for process in children:
+            process.kill()
+            process.wait()
