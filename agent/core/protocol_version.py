@@ -42,6 +42,7 @@ CURRENT_VERSION = 8  # the version of this agent
 OLDEST_SUPPORTED_VERSION = 7  # the version of the previous release, the only other one that a cluster may mix
 OUTPUT_VERSION = 8  # the first version that keeps output out of its sentences (`agent.core.text.output`)
 DECLARED_FILES_VERSION = 8  # the first version that compares the files that units declare (`OwnerNeeds`)
+COPY_TEST_VERSION = 8  # the first version that tests a copy of files, and tells of an untested reload
 RENEWAL_VERSION = (
     8  # the first version that renews expiring maintenance (`policy.planned.maintenance_renewal`)
 )

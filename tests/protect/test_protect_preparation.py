@@ -232,7 +232,7 @@ def test_file_that_follow_would_hold_is_reported_and_not_copied(pair, text, reas
     ("text", "remedy"),
     [
         (f"listen {OWNERS_ADDRESS}", "which only the owner has (use an address that moves, or"),
-        ("root {etc}/pages", "which the standby lacks (remove that cause, and only then run"),
+        ("root {etc}/pages", "which the standby lacks (create what is missing on the standby)"),
         ("harmless", "then use --copy"),
     ],
 )

@@ -53,12 +53,14 @@ class FileRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A request to a standby. The other actions take a difference that the latest `compare` has reported.
 
     `overwrite` is a `copy` that also discards a change that was made on an owner, and `copy-back` copies the
-    standby's file to the owner.
+    standby's file to the owner. `test` takes `paths` instead, and finds out whether the owner's versions of
+    those files would work on the standby.
     """
 
-    action: Literal["compare", "read", "copy", "overwrite", "copy-back"]
+    action: Literal["compare", "test", "read", "copy", "overwrite", "copy-back"]
     hierarchy: str
     difference: Difference | None = None
+    paths: list[str] | msgspec.UnsetType = msgspec.UNSET
 
 
 class FileReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,6 +76,7 @@ class FileReport(msgspec.Struct, frozen=True, kw_only=True):
     changes: dict[str, Change] = {}  # the cause of each difference, by path, as far as it has a history
     # The differing certificates that the readiness check accepts.
     own_certificates: list[str] | msgspec.UnsetType = msgspec.UNSET
+    obstacle: str | msgspec.UnsetType = msgspec.UNSET  # why the tested files would not work, and the remedy
 
 
 class Survey(msgspec.Struct, frozen=True, kw_only=True):

@@ -10,7 +10,7 @@ from pathlib import Path
 from agent.api.client import AgentClient
 from agent.api.lookup import require_hierarchy
 from agent.api.reports import HierarchyView
-from agent.api.requests.files import FileRequest, copy_rank
+from agent.api.requests.files import FileReport, FileRequest, copy_rank
 from agent.cli.show.ready import await_ready, show_ready
 from agent.i18n import in_english
 from agent.readiness.comparison.directions import describe_cause, describe_commands
@@ -23,6 +23,9 @@ from agent.terminal.output import confirm_by_typing, print_error, print_json, pr
 
 def run_ready(options: Namespace) -> int:
     """Run `kage ready` with or without one of the options for files."""
+    if options.force and options.copy is None:
+        print_error("--force needs --copy", "use `kage ready NAME --copy FILE --force`")
+        return exits.USAGE
     if options.source and options.copy is None:
         print_error("--from needs --copy", "use `kage ready NAME --copy FILE --from NODE`")
         return exits.USAGE
@@ -83,6 +86,10 @@ def _copy(options: Namespace, client: AgentClient, hierarchy: HierarchyView) -> 
     if options.source is None:
         errors += [_describe_refusal(file, hierarchy) for file in files if file.change.needs_override]
         files = [file for file in files if not file.change.needs_override]
+    if not (is_reversed or options.force):
+        held = _find_held_standbys(client, hierarchy, files)
+        errors += held.values()
+        files = [file for file in files if file.node not in held]
     if files and not options.yes:
         _print_diffs(client, files, are_named=True, is_reversed=is_reversed)
         goal = (
@@ -95,6 +102,26 @@ def _copy(options: Namespace, client: AgentClient, hierarchy: HierarchyView) -> 
             print_error("cancelled; nothing was changed", "add --yes to copy without confirmation")
             return exits.REFUSED
     return _copy_chosen(options, client, hierarchy, files, errors=errors)
+
+
+def _find_held_standbys(
+    client: AgentClient, hierarchy: HierarchyView, files: Sequence[StandbyFile]
+) -> dict[str, str]:
+    """Return the reason for each standby on which its `files` may not work.
+
+    Such a standby gets none of them, because no node has run with only a part of a change.
+    """
+    held = dict[str, str]()
+    for node in dict.fromkeys(file.node for file in files):
+        paths = [file.difference.path for file in files if file.node == node and file.difference.on_owner]
+        report = (
+            client.files(node, FileRequest("test", hierarchy.name, paths=paths)) if paths else FileReport()
+        )
+        if reason := report.obstacle or (report.error and f"the files cannot be tested: {report.error}"):
+            held[node] = (
+                f"nothing was copied to {node}, because {reason}; `--force` copies the files as they are"
+            )
+    return held
 
 
 def _copy_chosen(

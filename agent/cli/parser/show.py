@@ -157,6 +157,9 @@ def _ready(commands: CommandGroup) -> None:
         "are copied to the owner",
     )
     parser.add_argument("--yes", action="store_true", help="copy without showing the contents or asking")
+    parser.add_argument(
+        "--force", action="store_true", help="with --copy, also copy settings that work only on the owner"
+    )
 
 
 def _metrics(commands: CommandGroup) -> None:

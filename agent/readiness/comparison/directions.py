@@ -45,12 +45,10 @@ def describe_undo(hierarchy: str, paths: Sequence[str]) -> str:
 def describe_activation(held: Phrase, owner: str) -> str:
     """Return the step that lets the changes of a `settings-held` phrase follow, or "" if none is known."""
     match held.get("why"):
-        case {"id": "follow-not-started", "unit": unit}:
+        case {"id": "follow-not-started" | "follow-untested", "unit": unit}:
             return f"correct any error in the settings, and restart {unit} on {owner}"
         case {"id": "follow-not-loaded" | "follow-invalid", "unit": unit}:
             return f"correct any error in the settings, and reload or restart {unit} on {owner}"
-        case {"id": "follow-missing" | "follow-user"}:
-            return "create what is missing on the standby, and the settings will follow"
         case {"id": "follow-package"}:
             return "install that version on the standby, and the settings will follow"
         case {"id": "follow-unchecked"}:

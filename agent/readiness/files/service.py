@@ -31,6 +31,7 @@ from agent.api.requests.files import (
 from agent.comm.rpc import Method, PeerUnavailableError, compressed, json_of
 from agent.core.effects import Kind, Severity
 from agent.core.ids import HierarchyId, NodeId
+from agent.core.protocol_version import COPY_TEST_VERSION
 from agent.core.text.phrases import message
 from agent.executor.starts.data_placement import resolve
 from agent.i18n import in_english
@@ -42,6 +43,7 @@ from agent.readiness.comparison.fingerprint import HostFacts
 from agent.readiness.comparison.needs import GET_NEEDS
 from agent.readiness.comparison.scope import TREE, Scope, is_distributed, selects
 from agent.readiness.files import disk, images, survey
+from agent.readiness.files.copy_obstacles import CopyObstacles
 from agent.readiness.files.descriptions import describe_error, differs_inside
 from agent.readiness.files.search import FileSearch
 from agent.readiness.files.surveyor import Surveyor
@@ -74,6 +76,7 @@ class ConfigFiles:
         self._offered = dict[str, set[str]]()  # the files of the latest manifest, by hierarchy
         self.surveyor = Surveyor(context, readiness)
         self.preview = SettingsPreview(context, readiness.packages)
+        self._obstacles = CopyObstacles(context)
         self.search = FileSearch(
             context,
             self.surveyor,
@@ -91,6 +94,8 @@ class ConfigFiles:
 
     async def submit(self, node: NodeId, request: FileRequest) -> FileReport:
         """Have the standby `node` execute a request."""
+        if request.action == "test" and self._context.protocol_version < COPY_TEST_VERSION:
+            return FileReport(error="a node runs an earlier release")
         if node == self._context.me:
             return await self._handle_request(request)
         try:
@@ -124,6 +129,8 @@ class ConfigFiles:
             async with asyncio.timeout(TIMEOUT_S - 1):
                 if request.action == "compare":
                     return await self._compare(name)
+                if request.action == "test":
+                    return await self._test(name, request.paths or [])
                 if request.difference is None:
                     return FileReport(error=f"the action {request.action} needs a difference")
                 if request.action == "copy-back":
@@ -201,6 +208,19 @@ class ConfigFiles:
         if basis != current or difference not in differences:
             raise ValueError(_CHANGED)
         return current[0]
+
+    async def _test(self, name: HierarchyId, paths: list[str]) -> FileReport:
+        owner, _ = self._basis(name)
+        obstacle = await self._obstacles.find(
+            owner,
+            name,
+            paths,
+            scope=self._files.scope(name),
+            fetch=lambda path: self._context.rpc.call(owner, GET_CONTENT, (name, path)),
+        )
+        if obstacle is None:
+            return FileReport()
+        return FileReport(obstacle=f"{in_english(obstacle.reason)}; {obstacle.remedy}")
 
     async def _pull(self, name: HierarchyId, difference: Difference, action: str) -> FileReport:
         context, path, scope = self._context, difference.path, self._files.scope(name)

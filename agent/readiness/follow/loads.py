@@ -3,7 +3,7 @@
 Times are in seconds since the epoch. The coroutines may raise systemd's `QUERY_ERRORS`.
 
 Invariants:
-- A reload counts only for a program with a configuration test, because it may have kept its old settings.
+- A reload counts only together with a test of the settings, because a program may have kept its old ones.
 - A program or client is run as the user of the application's main process, which may control its files.
 """
 
@@ -16,12 +16,15 @@ import ssl
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
 from agent.decoding import decode_json
+from agent.readiness.follow.reload_commands import tests_settings
 from agent.system.files import user_paths
 from agent.system.processes import procfs
+from agent.system.systemd.unit_properties import parse_commands, parse_unit, show_arguments
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.linux.processes import user_of
 from recovery_kits.linux.users import as_user
@@ -29,6 +32,7 @@ from recovery_kits.sdk.output import read_output
 from recovery_kits.systemd.unit import query_properties, query_unit
 
 _PROPERTIES = ("InactiveExitTimestampMonotonic", "NeedDaemonReload", "ReloadResult")
+_COMMAND_START = re.compile(r" ; start_time=\[\w+ (\d{4}-\d\d-\d\d \d\d:\d\d:\d\d) UTC\]")
 _NGINX_WORKER = "nginx: worker process"
 # The server reports a setting that awaits a restart as an error, so such a change needs that restart.
 _POSTGRESQL_QUERY = """
@@ -48,6 +52,7 @@ class Instance(NamedTuple):
     pids: Collection[int] = ()
     reloaded_at: float = 0.0  # the end of the last successful `systemctl reload`, or 0
     has_stale_unit: bool = False  # systemd has not read the current unit files.
+    unit: str = ""
 
 
 class Reload(NamedTuple):
@@ -58,7 +63,6 @@ class Reload(NamedTuple):
 
 
 class _Program(NamedTuple):
-    name: str
     path: Path
     command: str
     user: str
@@ -81,6 +85,7 @@ async def inspect_unit(run: Run, unit: str) -> Instance:
         pids=pids,
         reloaded_at=status.reloaded_at_s + offset_s if is_reloaded else 0.0,
         has_stale_unit=values.get("NeedDaemonReload") == "yes",
+        unit=unit,
     )
 
 
@@ -98,9 +103,26 @@ async def find_reload(run: Run, instance: Instance, after: float) -> Reload | No
     """Return the latest reload, which is tested if it is later than `after`, or None if no test is known."""
     if not instance.main_pid:
         return None
-    program = await asyncio.to_thread(_describe_program, instance.main_pid)
-    inspect = _INSPECTORS.get(program.name)
-    return await inspect(run, instance, program, after) if inspect else None
+    name = (await asyncio.to_thread(executable_of, instance.main_pid)).name
+    if inspect := _INSPECTORS.get(name):
+        return await inspect(
+            run, instance, await asyncio.to_thread(_describe_program, instance.main_pid), after
+        )
+    return await _find_tested_reload(run, instance, name) if instance.unit else None
+
+
+async def _find_tested_reload(run: Run, instance: Instance, program: str) -> Reload | None:
+    """Return the latest successful run of a unit's `ExecReload`, or None if that tests nothing."""
+    arguments = show_arguments(("ExecReload", "ExecStart"), instance.unit)
+    values = parse_unit(await read_output(run, "systemctl", *arguments, env={"TZ": "UTC"}))
+    own = {Path(command.program).name for command in parse_commands(values, "ExecStart")} | {program}
+    if not await asyncio.to_thread(tests_settings, parse_commands(values, "ExecReload"), own):
+        return None
+    # A unit's state also changes if its program announces a reload that a signal has caused, so the commands
+    # must have run, too. systemctl shows their start in whole seconds.
+    starts = [datetime.fromisoformat(text) for text in _COMMAND_START.findall(values["ExecReload"])]
+    tested_at = min(starts).replace(tzinfo=UTC).timestamp() + 1 if starts else 0.0
+    return Reload(min(instance.reloaded_at, tested_at))
 
 
 def _describe_program(pid: int) -> _Program:
@@ -111,7 +133,7 @@ def _describe_program(pid: int) -> _Program:
         raise ValueError(f"the process {pid} has exited, or its user has no name") from None
     path = executable_of(pid)
     command = " ".join(procfs.read_command_line(pid))
-    return _Program(path.name, path, command, user, as_user(user))
+    return _Program(path, command, user, as_user(user))
 
 
 async def _inspect_nginx(run: Run, instance: Instance, program: _Program, after: float) -> Reload:

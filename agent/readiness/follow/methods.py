@@ -12,6 +12,8 @@ _MAX_MESSAGE_BYTES = 8 << 20
 _QUERY = compressed(json_of(Query), _MAX_MESSAGE_BYTES)
 GET_LISTING = Method("follow-list", _QUERY, compressed(json_of(Listing), _MAX_MESSAGE_BYTES), TIMEOUT_S)
 GET_PROOF = Method("follow-proof", _QUERY, compressed(json_of(Proof), _MAX_MESSAGE_BYTES), TIMEOUT_S)
+# The response has no evidence, but only what the files rely on. The hierarchy need not have `follow`.
+GET_RELIANCE = Method("follow-reliance", _QUERY, compressed(json_of(Proof), _MAX_MESSAGE_BYTES), TIMEOUT_S)
 # Before a planned move, a standby is asked to copy what it can. The request is the name of the hierarchy.
 CATCH_UP = Method("follow-now", json_of(str), EMPTY, CATCH_UP_S + 1.0)
 GET_FILE = Method("follow-file", _QUERY, json_of(FileContent), TIMEOUT_S)

@@ -32,7 +32,7 @@ from agent.readiness.files import disk
 from agent.readiness.files.descriptions import describe_error
 from agent.readiness.follow import bindings, coverage
 from agent.readiness.follow.coverage import Coverage, Reader, Sources
-from agent.readiness.follow.methods import GET_FILE, GET_LISTING, GET_PROOF
+from agent.readiness.follow.methods import GET_FILE, GET_LISTING, GET_PROOF, GET_RELIANCE
 from agent.readiness.follow.placements import Placements
 from agent.readiness.follow.proof import Prover
 from agent.runtime.context import ServiceContext
@@ -107,6 +107,7 @@ class SettingsOwner:
         self._placements = Placements()
         context.rpc.register(GET_LISTING, self._handle_listing_request)
         context.rpc.register(GET_PROOF, self._handle_proof_request)
+        context.rpc.register(GET_RELIANCE, self._handle_reliance_request)
         context.rpc.register(GET_FILE, self._handle_file_request)
 
     def _is_running(self, name: HierarchyId) -> bool:
@@ -226,13 +227,26 @@ class SettingsOwner:
         changed_at = {path: max(at, placed_at[Path(path).parent]) for path, at in changed_at.items()}
         if gap := await self._prover.find_gap(query.hierarchy, current, changed_at):
             return Proof(lacks=gap)
+        proof = await self._describe_reliance(query, current)
+        return replace(proof, packages=await self._prover.find_versions(self._files.packages, current))
+
+    async def _handle_reliance_request(self, query: Query) -> Proof:
+        if self._context.cluster.owner_of(query.hierarchy) != self._context.me:
+            return Proof(error=f"this node does not own {query.hierarchy}")
+        try:
+            async with asyncio.timeout(TIMEOUT_S - 1):
+                return await self._describe_reliance(query, await self._survey(query.hierarchy))
+        except QUERY_ERRORS as error:
+            return Proof(error=describe_error(error))
+
+    async def _describe_reliance(self, query: Query, current: Coverage) -> Proof:
+        scope = self._files.scope(query.hierarchy)
         pids = await self._prover.find_pids(current)
         managed = bindings.list_managed(self._context.config.cluster.hierarchies)
         managed |= await self._prover.find_moving_addresses()
-        proof = await self._disk.run(
+        return await self._disk.run(
             lambda: describe_needs(current, query.paths, pids=pids, managed=managed, scope=scope)
         )
-        return replace(proof, packages=await self._prover.find_versions(self._files.packages, current))
 
     async def _handle_file_request(self, query: Query) -> FileContent:
         """Serve one covered or offered file. The next listing shows that it was read in the listed state."""

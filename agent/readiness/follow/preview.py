@@ -19,7 +19,7 @@ from agent.readiness.comparison.spares import find_spares
 from agent.readiness.files import disk
 from agent.readiness.files.descriptions import describe_error
 from agent.readiness.follow.methods import PREVIEW
-from agent.readiness.follow.standby import find_binding, find_lack, find_package_gap, select_replaceable
+from agent.readiness.follow.obstacles import find_binding, find_lack, find_package_gap, select_replaceable
 from agent.runtime.context import ServiceContext
 from agent.system.blocking import DiskRunner
 from recovery_kits.contract import CommandFailed

@@ -18,6 +18,7 @@ from typing import Any
 
 from agent.core.enums import Health, Outcome
 from agent.core.ids import HierarchyId, Tag
+from agent.core.protocol_version import COPY_TEST_VERSION
 from agent.core.text.phrases import Phrase, message
 from agent.executor.activity import ActivityLog
 from agent.executor.checks.probe import build_probes
@@ -98,6 +99,8 @@ class Prover:
     async def _find_gap_of(self, reader: Reader, changes: Mapping[str, float]) -> Phrase | None:
         instance = await self._inspect(reader)
         gap, loaded_at = await find_load_gap(self._run, instance, reader.unit or reader.tag, changes)
+        if gap and gap["id"] == "follow-untested" and self._context.protocol_version < COPY_TEST_VERSION:
+            return message("follow-not-started", unit=gap["unit"], item=gap["item"])
         if gap:
             return gap
         check = self._activity.checks.get(reader.tag)
@@ -152,7 +155,10 @@ async def find_load_gap(
     latest = unread[-1]
     reload = None if needs_start else await loads.find_reload(run, instance, changes[latest])
     if reload is None:
-        return message("follow-not-started", unit=subject, item=(needs_start or unread)[-1]), started_at
+        item = (needs_start or unread)[-1]
+        if instance.reloaded_at > changes[latest]:
+            return message("follow-untested", unit=subject, item=item), started_at
+        return message("follow-not-started", unit=subject, item=item), started_at
     if not reload.is_valid:
         return message("follow-invalid", unit=subject), started_at
     if reload.at <= changes[latest]:

@@ -12,35 +12,36 @@ from __future__ import annotations
 
 import asyncio
 import math
-import os
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from pathlib import Path
 from typing import NamedTuple
 
 from agent.api.requests.files import Change, FileContent
-from agent.api.requests.follow import Listing, OwnWords, Proof, Query
+from agent.api.requests.follow import Listing, Proof, Query
 from agent.comm.rpc import PeerUnavailableError
 from agent.core.effects import Kind
 from agent.core.enums import Phase
 from agent.core.ids import HierarchyId, NodeId
-from agent.core.text.phrases import Phrase, message
+from agent.core.text.phrases import message
 from agent.readiness.application_files import ApplicationFiles
 from agent.readiness.comparison.differences import Held
 from agent.readiness.comparison.history import Verdict
-from agent.readiness.comparison.packages import PackageDatabase
-from agent.readiness.comparison.scope import Scope
 from agent.readiness.comparison.versions import MISSING
-from agent.readiness.files import disk
 from agent.readiness.files.descriptions import describe_error
-from agent.readiness.follow import bindings, coverage, plan
+from agent.readiness.follow import bindings, plan
 from agent.readiness.follow.methods import CATCH_UP, CATCH_UP_S, GET_FILE, GET_LISTING, GET_PROOF
-from agent.readiness.follow.settings import is_setting
+from agent.readiness.follow.obstacles import (
+    UNPROVED_GRACE_S,
+    Obstacle,
+    find_binding,
+    find_lack,
+    find_package_gap,
+    select_replaceable,
+)
 from agent.readiness.follow.staging import StagedSets, list_paths
 from agent.runtime.context import ServiceContext
 from agent.system.blocking import DiskRunner
-from agent.system.text import shell_word
 from recovery_kits.contract import CommandFailed
 
 POLL_INTERVAL_S = 10.0
@@ -48,19 +49,9 @@ MIN_PAUSE_S = 1.0
 # A round reads all files, so it is repeated less often once the same files have been held for a while.
 BACK_OFF_AFTER_S = 120.0
 BACK_OFF_INTERVAL_S = 40.0
-UNPROVED_GRACE_S = 600.0  # An operator may take this long between an edit and the reload without a warning.
 DISK_TIMEOUT_S = 10.0
 MAX_SET_BYTES = 16 << 20
-_OWNERS_NAME = "add the name to /etc/hosts on the standby, or remove it from that of the owner if DNS has it"
 _ERRORS = (CommandFailed, OSError, ValueError)
-
-
-class _Obstacle(NamedTuple):
-    """The reason why the owner's changes are not copied."""
-
-    reason: Phrase
-    grace_s: float = 0.0  # the time for which it raises no warning
-    remedy: str = ""  # set if a plain copy would break the standby
 
 
 class _Round(NamedTuple):
@@ -168,7 +159,7 @@ class SettingsFollower:
                 self._report(name, None)
         except _ERRORS as error:
             self._rounds.pop(name, None)
-            self._report(name, _Obstacle(message("follow-error", why=describe_error(error)), POLL_INTERVAL_S))
+            self._report(name, Obstacle(message("follow-error", why=describe_error(error)), POLL_INTERVAL_S))
 
     async def _follow(self, name: HierarchyId, owner: NodeId) -> None:
         context = self._context
@@ -190,7 +181,7 @@ class SettingsFollower:
 
     async def _copy_changes(
         self, name: HierarchyId, owner: NodeId, listing: Listing
-    ) -> tuple[_Obstacle | None, list[str]]:
+    ) -> tuple[Obstacle | None, list[str]]:
         """Copy the owner's changes. Return the obstacle that has prevented it, and the files concerned."""
         offered = listing.offered or {}
         paths = [*listing.covered, *listing.needed, *offered]
@@ -203,17 +194,17 @@ class SettingsFollower:
         copies, conflicts, uncovered = plan.choose(changes, covered, set(listing.needed))
         changed = sorted(path for path in {*paths} if changes.get(path) is Change.OWNER)
         if conflicts:
-            return _Obstacle(message("follow-conflict", items=list_paths(conflicts))), [*conflicts, *changed]
+            return Obstacle(message("follow-conflict", items=list_paths(conflicts))), [*conflicts, *changed]
         if uncovered:
-            return _Obstacle(message("follow-uncovered", items=list_paths(uncovered))), changed or uncovered
+            return Obstacle(message("follow-uncovered", items=list_paths(uncovered))), changed or uncovered
         if not copies:
             return None, []
         try:
             return await self._pull(owner, Query(name, listing.token, copies), verdicts), copies
         except _ERRORS as error:
-            return _Obstacle(message("follow-error", why=describe_error(error)), POLL_INTERVAL_S), copies
+            return Obstacle(message("follow-error", why=describe_error(error)), POLL_INTERVAL_S), copies
 
-    async def _pull(self, owner: NodeId, query: Query, verdicts: Mapping[str, Verdict]) -> _Obstacle | None:
+    async def _pull(self, owner: NodeId, query: Query, verdicts: Mapping[str, Verdict]) -> Obstacle | None:
         name = query.hierarchy
         digest = self._context.config.digest
         proof = await self._context.rpc.call(owner, GET_PROOF, query)
@@ -256,7 +247,7 @@ class SettingsFollower:
                 raise ValueError(f"{owner}: {path}: {source.error}")
         return sources
 
-    async def _find_obstacle(self, owner: NodeId, query: Query, proof: Proof) -> _Obstacle | None:
+    async def _find_obstacle(self, owner: NodeId, query: Query, proof: Proof) -> Obstacle | None:
         if proof.error:
             raise ValueError(f"{owner}: {proof.error}")
         if not proof.is_current:
@@ -264,16 +255,17 @@ class SettingsFollower:
         if proof.lacks is not None:
             if proof.lacks["id"] == "follow-unchecked":
                 self._awaiting_check.add(query.hierarchy)
-            return _Obstacle(proof.lacks, UNPROVED_GRACE_S)
+            # An operator who has reloaded the application believes that the change is complete.
+            return Obstacle(proof.lacks, 0.0 if proof.lacks["id"] == "follow-untested" else UNPROVED_GRACE_S)
         if obstacle := await find_package_gap(self._files.packages, proof):
             return obstacle
         code = await self._files.essentials.find_differing_code(owner, query.hierarchy)
         if uncovered := sorted(set(code).difference(query.paths)):  # The settings were proved with that code.
-            return _Obstacle(message("follow-uncovered", items=list_paths(uncovered)))
+            return Obstacle(message("follow-uncovered", items=list_paths(uncovered)))
         scope = self._files.scope(query.hierarchy)
         return await self._disk.run(lambda: find_lack(proof, query.paths, query.paths, scope))
 
-    def _report(self, name: HierarchyId, obstacle: _Obstacle | None, paths: Sequence[str] = ()) -> None:
+    def _report(self, name: HierarchyId, obstacle: Obstacle | None, paths: Sequence[str] = ()) -> None:
         """Publish the result of a round as a readiness finding, and as a condition after the grace period."""
         context = self._context
         held = self._files.differences.held
@@ -290,75 +282,3 @@ class SettingsFollower:
             if context.conditions.get(Kind.SETTINGS_HELD, name) is None:
                 self._files.check_soon(name)
             context.conditions.set(Kind.SETTINGS_HELD, name, text, hierarchy=name)
-
-
-async def find_package_gap(packages: PackageDatabase, proof: Proof) -> _Obstacle | None:
-    """Return the obstacle if this host lacks the owner's version of one of the application's packages."""
-    await packages.refresh()
-    installed = await packages.installed() if proof.packages else {}
-    for package, version in proof.packages.items():
-        if package not in installed or installed[package].version != version:
-            return _Obstacle(message("follow-package", package=package, version=version), UNPROVED_GRACE_S)
-    return None
-
-
-def find_lack(proof: Proof, paths: Sequence[str], arriving: Sequence[str], scope: Scope) -> _Obstacle | None:
-    """Return the obstacle if this host lacks a user, or a path that the new versions of `paths` name.
-
-    The `arriving` files count as present. This blocks.
-    """
-    if users := bindings.find_missing_users(proof.users):
-        return _Obstacle(message("follow-user", items=list_paths(users)))
-    missing = _find_missing(proof, paths, arriving, scope)
-    return _Obstacle(message("follow-missing", items=list_paths(missing))) if missing else None
-
-
-def select_replaceable(paths: Sequence[str], scope: Scope) -> list[str]:
-    """Return the offered files that this host lacks, or that are settings here, too."""
-    return [
-        path for path in paths if not os.path.lexists(path) or is_setting(Path(path), scope, coverage.ETC)
-    ]
-
-
-def find_binding(
-    sources: Mapping[str, FileContent],
-    proof: Proof,
-    managed: Collection[str],
-    scope: Scope,
-    *,
-    name: HierarchyId,
-) -> _Obstacle | None:
-    """Return the obstacle if the new versions add something that can work only on the owner."""
-    if found := bindings.find_bound_file(sources, proof.addresses, proof.host_name, scope, managed=managed):
-        remedy = f"listen on all addresses, or {_describe_own_line(name, found[0])}"
-        return _Obstacle(message("follow-bound", item=found[0], address=found[1]), remedy=remedy)
-    words = proof.own_words or OwnWords()
-    if found := bindings.find_owners_address(sources, words.addresses, managed, scope):
-        remedy = f"use an address that moves, or {_describe_own_line(name, found[0])}"
-        return _Obstacle(message("follow-address", item=found[0], address=found[1]), remedy=remedy)
-    if found := bindings.find_owners_name(sources, words.names, scope):
-        return _Obstacle(message("follow-name", item=found[0], name=found[1]), remedy=_OWNERS_NAME)
-    return None
-
-
-def _describe_own_line(name: HierarchyId, path: str) -> str:
-    return (
-        "add the line to the standby's file with the standby's address, and run "
-        f"`kage ready {name} --accept {shell_word(path)}:SETTING`, where SETTING is the line's first word; "
-        "if that word is not a plain name, omit :SETTING to accept the whole file"
-    )
-
-
-def _find_missing(proof: Proof, paths: Sequence[str], arriving: Sequence[str], scope: Scope) -> list[str]:
-    """Return the paths that only the new versions name, and that this host neither has nor receives."""
-    current = b"\n".join(disk.read_file(Path(path), scope)[1] for path in paths)
-    already_named = coverage.find_paths(current)
-    return sorted(
-        {
-            required
-            for named, required in proof.prerequisites.items()
-            if named not in already_named
-            and not os.path.exists(required)  # noqa: PTH110 (it raises no error for a name that is too long)
-            and not any(Path(path).is_relative_to(required) for path in arriving)
-        }
-    )

@@ -62,7 +62,7 @@ def test_named_link_brings_its_private_key_and_nothing_else(monkeypatch: pytest.
     monkeypatch.setattr(ready_files, "AgentClient", lambda _socket: client)
     monkeypatch.setattr(ready_files, "find_differences", lambda *_: (files, []))
     assert main(["ready", "--copy", link.path, "--yes"]) == 0
-    assert [call.args[1].difference for call in client.files.call_args_list] == [targets[0], link]
+    assert [call.args[1].difference for call in client.files.call_args_list] == [None, targets[0], link]
 
 
 @pytest.mark.parametrize(
@@ -84,6 +84,34 @@ def test_newer_file_of_a_standby_is_copied_only_in_a_named_direction(monkeypatch
     assert main(["ready", "--copy", *source, "--yes"]) == code
     requests = [call.args[1] for call in client.files.call_args_list]
     assert {request.difference.path: request.action for request in requests if request.difference} == actions
+
+
+@pytest.mark.parametrize(
+    ("result", "options", "is_copied"),
+    [
+        (FileReport(), [], True),
+        (FileReport(obstacle="/etc/b newly names 10.0.1.4"), [], False),
+        (FileReport(error="a node runs an earlier release"), [], False),
+        (FileReport(obstacle="/etc/b newly names 10.0.1.4"), ["--force"], True),
+    ],
+)
+def test_standby_gets_no_file_of_a_change_that_may_not_work_there(
+    monkeypatch, capsys, result, options, is_copied
+):
+    differences = [Difference(path, FileState(digest="1"), None) for path in ("/etc/a", "/etc/b")]
+    client = Mock()
+    client.status.return_value = status(hierarchy())
+    reports = {"compare": FileReport(differences=differences), "test": result, "copy": FileReport()}
+    client.files.side_effect = lambda _node, request: reports[request.action]
+    monkeypatch.setattr(ready_files, "AgentClient", lambda _socket: client)
+    assert main(["ready", "--copy", "--yes", *options]) == (0 if is_copied else 1)
+    actions = [call.args[1].action for call in client.files.call_args_list]
+    assert actions.count("copy") == (2 if is_copied else 0)
+    assert is_copied or (result.obstacle or result.error) in capsys.readouterr().err
+
+
+def test_force_does_not_apply_to_an_accepted_difference():
+    assert main(["ready", "--accept", "/etc/a", "--force"]) == 2
 
 
 def test_named_direction_overrides_the_history_of_a_surveyed_file(monkeypatch):

@@ -6,6 +6,7 @@ Both agents use the same path, at which the owner's directory is only while the 
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -22,7 +23,7 @@ from agent.readiness import schedule as readiness_schedule
 from agent.readiness.comparison import differences, needs
 from agent.readiness.comparison.directions import describe_activation
 from agent.readiness.files.service import ConfigFiles
-from agent.readiness.follow import bindings, loads, proof
+from agent.readiness.follow import bindings, coverage, loads, proof
 from agent.readiness.follow.coverage import Reader
 from agent.readiness.follow.owner import SettingsOwner
 from agent.readiness.follow.placements import Placements
@@ -110,7 +111,7 @@ def start_nodes(tmp_path, monkeypatch):
 
             async def call_with_owners_files(peer, method, *arguments, **options):
                 if not method.topic.startswith(
-                    ("file", "follow-list", "follow-proof", "follow-file", "takeover")
+                    ("file", "follow-list", "follow-proof", "follow-reliance", "follow-file", "takeover")
                 ):
                     return await call(peer, method, *arguments, **options)
                 nodes.show("a")
@@ -192,6 +193,45 @@ async def test_set_with_the_owners_own_address_is_held_and_retried_rarely(start_
 
 
 @on_loop
+async def test_reload_without_a_test_is_reported_at_once_and_copies_nothing(start_nodes, monkeypatch):
+    async with start_nodes() as nodes:
+        nodes.write("a", main="a typo")
+        await nodes.poll()
+        assert not nodes.standby.conditions.get(Kind.SETTINGS_HELD, NAME)
+        reloaded = loads.Instance(nodes.started_at, reloaded_at=time.time())
+        monkeypatch.setattr(loads, "inspect_unit", AsyncMock(return_value=reloaded))
+        await nodes.poll()
+        assert nodes.read("b")["main"] == "1"
+        assert nodes.standby.conditions.get(Kind.SETTINGS_HELD, NAME)
+        problem = (await nodes.findings())["not-followed"].problem
+        assert problem.endswith("a restart of that unit or `kage ready --copy` is needed")
+
+
+@pytest.mark.parametrize("has_follow", [True, False])
+@on_loop
+async def test_copy_is_tested_like_a_followed_change(start_nodes, monkeypatch, has_follow):
+    monkeypatch.setattr(bindings, "find_addresses", lambda *_: ["192.0.2.1"])
+    monkeypatch.setattr(coverage, "_VOLATILE", re.compile("/run/.*"))  # The test's files are in /tmp.
+    async with start_nodes() as nodes:
+        if not has_follow:
+            for agent in (nodes.owner, nodes.standby):
+                monkeypatch.setitem(vars(agent.context.config), "follow", frozenset())
+
+        async def find_obstacle(**files):
+            nodes.write("a", **files)
+            assert not (await nodes.files.submit(PEER, FileRequest("compare", NAME))).error
+            paths = [f"{nodes.home}/app/{name}" for name in files]
+            report = await nodes.files.submit(PEER, FileRequest("test", NAME, paths=paths))
+            assert not report.error
+            return report.obstacle or ""
+
+        assert "only the owner can listen" in await find_obstacle(old="2", main="listen 192.0.2.1:80")
+        assert await find_obstacle(main="listen 80") == ""
+        assert await find_obstacle(main=f"include {nodes.home}/app/new;", new="1") == ""
+        assert "which the standby lacks" in await find_obstacle(main=f"include {nodes.home}/app/new;")
+
+
+@on_loop
 async def test_change_that_may_still_follow_asks_for_a_reload_before_a_copy(start_nodes):
     async with start_nodes() as nodes:
         nodes.write("a", main="2")
@@ -228,7 +268,7 @@ async def test_change_of_the_standby_is_named_with_the_command_that_undoes_it(st
     ("reason", "step"),
     [
         (message("follow-not-loaded", unit="nginx", item="/etc/a"), "reload or restart nginx on a"),
-        (message("follow-missing", items="/var/log/shop"), "create what is missing on the standby"),
+        (message("follow-untested", unit="app", item="/etc/a"), "and restart app on a"),
         (message("follow-package", package="nginx", version="2"), "install that version on the standby"),
     ],
 )
