@@ -18,6 +18,8 @@ from tests.released.signatures import describe
 pytestmark = pytest.mark.slow
 
 CONFIG = Path(__file__).parent / "files" / "bucket.toml"
+# The changelog describes each of these.
+INTENDED_CHANGES = ["recovery_kits.nfs: NfsParameters: parameters: grace_ms: default: 15000 became 90000"]
 
 
 def test_public_names_keep_their_signatures() -> None:
@@ -25,7 +27,7 @@ def test_public_names_keep_their_signatures() -> None:
     for path, names in recording.items():
         module = import_module(path)
         current[path] = {name: describe(getattr(module, name)) for name in names if hasattr(module, name)}
-    assert list(breaking_changes(current, recording)) == []
+    assert list(breaking_changes(current, recording)) == INTENDED_CHANGES
 
 
 def test_core_states_exports_the_public_enums() -> None:
