@@ -126,6 +126,7 @@ nav:
       - Recovery rules: docs/reference/recovery.md
       - Readiness checks: docs/reference/readiness.md
       - Findings of the readiness check: docs/reference/readiness-checks.md
+      - Data that would stay behind: docs/reference/left-behind.md
       - Health checks and client probes: docs/reference/health-checks.md
       - Configuration changes: docs/reference/configuration-changes.md
       - Notifications: docs/reference/notifications.md

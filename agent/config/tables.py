@@ -514,7 +514,8 @@ class HierarchyTable:
     may_differ: Annotated[
         tuple[Path, ...],
         Meta(
-            description="Files or directories whose differences between nodes `kage ready` accepts. "
+            description="Files or directories whose differences between nodes `kage ready` accepts, "
+            "including data that stays behind in a move. "
             "`FILE:SETTING` accepts only the lines that start with that setting, such as a server ID.",
         ),
     ] = ()
@@ -529,7 +530,7 @@ class HierarchyTable:
     unverified_paths: Annotated[
         tuple[Path, ...],
         Meta(
-            description="Directories or files whose database data `kage ready` and `kage check` accept "
+            description="Directories or files whose data `kage ready` and `kage check` accept "
             "although it is not on a `filesystem` resource, for example because it is on a permanently "
             "mounted network share.",
         ),

@@ -27,7 +27,9 @@ PATCH, REBOOT = "kagemusha.cluster.patch", "touch /run/reboot-required"
 PREVIOUS_VERSION = VERSIONS[PREVIOUS_RELEASE].rpartition(".")[0]
 CONFIG_FILE, DOWNTIME = "/etc/kagemusha/cluster.toml", "--extra-vars=kagemusha_allow_downtime=true"
 DEGRADED = "--extra-vars=kagemusha_allow_degraded=true"
-REDIS = {"name": "redis", "units": ["redis"], "host": "db-01", "options": {"check": "tcp://:6379"}}
+# The nodes share the directory of Redis, which looks like a local disk to each of them.
+OPTIONS = {"check": "tcp://:6379", "accept": ["/mnt/disk"]}
+REDIS = {"name": "redis", "units": ["redis"], "host": "db-01", "options": OPTIONS}
 # The client prints each number whose write Redis has acknowledged.
 CLIENT = f"""n=0; while n=$((n + 1)); do
     timeout 2 redis-cli -e -h {VIP} rpush values $n >/dev/null 2>&1 && echo $n; sleep 0.1
@@ -51,6 +53,7 @@ command = ["/bin/false", "no-log-may-show-this"]
 
 [hierarchy.redis]
 nodes = ["db-01", "db-02"]
+may_differ = ["/mnt/disk"]
 
 [hierarchy.redis.resource.server]
 kit = "systemd"
@@ -300,7 +303,7 @@ def has_left(site: Site, node: str) -> bool:
 @pytest.mark.parametrize("site", [True], ids=["witness"], indirect=True)
 def test_killed_setup_continues_and_a_changed_check_keeps_tuned_settings(site: Site) -> None:
     owner, standby, _ = site.boxes.values()
-    redis = {**REDIS, "options": {"check": "tcp://:6379", "vip": VIP, "route": False}}
+    redis = {**REDIS, "options": {**OPTIONS, "vip": VIP, "route": False}}
     variables = {"kagemusha_watchdog": False, "kagemusha_init_options": [], "kagemusha_package": ""}
     site.set_variables(kagemusha_applications=[redis], **variables)
     install(site, build_cache.current())

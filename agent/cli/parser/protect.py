@@ -101,7 +101,7 @@ def _protect(commands: CommandGroup) -> None:
         type=values.absolute_path,
         action="append",
         default=[],
-        help="let this file, or one setting in it such as a server ID, differ between nodes",
+        help="let this file or directory, or one setting such as a server ID, differ between nodes",
     )
     parser.add_argument(
         "--follow",

@@ -40,15 +40,21 @@ def require_none(cluster: Cluster, application: Application, new_data: Collectio
         return []
     paths = list(dict.fromkeys(str(state.path) for state in found.state))
     directories = list(dict.fromkeys(str(state.directory) for state in found.state))
-    has_mirror = cluster.options.mirror or f"{application.name}-mirror" in cluster.tags(application.name)
     data = " ".join(f"--data {shell_word(directory)}" for directory in directories)
     accept = " ".join(f"--accept {shell_word(path)}" for path in paths)
-    cli = (
-        f"to replicate it, add {data}{'' if has_mirror else ' --mirror DISK'}; "
-        f"if each node may keep its own, add {accept}"
-    )
+    replicate = _describe_replication(cluster, application.name, data)
+    cli = f"to replicate it, {replicate}; if each node may keep its own, add {accept}"
     text = message("mistake-state", name=application.name, paths=paths, item=str(found.state[0].example))
     raise StepError(Sentence(text), Sentence(message("hint-state", paths=directories), cli=cli), field="data")
+
+
+def _describe_replication(cluster: Cluster, name: str, options: str) -> str:
+    """Return the instruction that puts the directories of the `--data` options on a mirror."""
+    if cluster.hierarchy(name) is None:
+        return f"add {options}" + ("" if cluster.options.mirror else " --mirror DISK")
+    if f"{name}-mirror" in cluster.tags(name):
+        return f"add {options}"
+    return f"run `kage unprotect {name} --keep-address`, and protect all units with {options} --mirror DISK"
 
 
 async def _find(cluster: Cluster, application: Application, new_data: Collection[str]) -> LeftBehind:

@@ -53,7 +53,9 @@ class DataSearch:
         """Return the state and the volumes of units and containers. May raise one of `QUERY_ERRORS`."""
         setup = self._setup_of(name)
         kits = _kits_of(setup, name)
-        own = [kit.storage().root for kit in kits.values() if isinstance(kit, ProvidesStorage)]
+        storages = [kit.storage() for kit in kits.values() if isinstance(kit, ProvidesStorage)]
+        # The source of a bind mount shows the same files, and `find_local_storage` judges it.
+        own = [path for storage in storages for path in (storage.root, storage.source) if path]
         roots = [kit.storage().root for kit in setup.kits.values() if isinstance(kit, ProvidesStorage)]
         units = {tag: kit.parameters.unit for tag, kit in kits.items() if kit.kind == "systemd"}
         search = StateSearch(

@@ -27,7 +27,9 @@ STATE_ROOT = Path("/var/lib")
 NOBODY = 65_534  # Unrelated programs share this user, so its files say nothing about one of them.
 _PROPERTIES = ("Id", "Environment", *PROPERTIES, *holdings.PROPERTIES)
 _NAMED_PATH = re.compile(r"(?<=[\s=])/[\w./@+-]+")
-_CONTAINER = re.compile(r"\b(podman|docker)(?: container)? run\b.*? --name[= ]([A-Za-z0-9][\w.-]*)")
+_CONTAINER = re.compile(
+    r"\b(podman|docker)(?: container)? (?:run\b.*? --name[= ]|start(?: -\S+)* )([A-Za-z0-9][\w.-]*)"
+)
 
 
 @dataclass

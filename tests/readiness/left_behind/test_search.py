@@ -69,6 +69,8 @@ async def test_state_of_a_unit_is_a_hazard_until_it_is_replicated_or_accepted(ro
     assert f"`kage ready app --accept {data}`" in finding.remedy
     assert await make_search(root, UNIT + filesystem(data)).find_state(APP) == []
     assert await make_search(root, UNIT, [data]).find_state(APP) == []
+    bound = filesystem("/srv/shop", f'device = "{data}"\noptions = "bind"')
+    assert await make_search(root, UNIT + bound).find_state(APP) == [], "a source has a check of its own"
 
 
 @on_loop
