@@ -185,3 +185,8 @@ def test_cluster_that_does_not_use_aws_gets_an_account(serve: Serve, tmp_path: P
     served = serve(plan(tmp_path, settings))
     assert {str(node.interfaces[0].gateway) for node in served.account.instances} == {"10.0.3.2/24"}
     assert served.cloud.routes() == []
+
+
+def test_nodes_may_be_in_the_range_of_the_default_vpc(serve: Serve, tmp_path: Path) -> None:
+    served = serve(plan(tmp_path, {"comm_path.first.a": "172.31.1.4", "comm_path.first.b": "172.31.17.4"}))
+    assert served.cloud.routes()[0] == Route(TABLES[0], VIP, "a", True)

@@ -26,13 +26,14 @@ _ALLOW_ALL = {"Effect": "Allow", "Action": "*", "Resource": "*"}
 
 def create_network(ec2: Any, account: Account) -> None:
     """Create the VPC with its subnets, instances and route tables."""
+    # The first call makes moto create its default VPC, which must not get the ID that is set below.
+    zones = [zone["ZoneName"] for zone in ec2.describe_availability_zones()["AvailabilityZones"]]
     first, *others = account.ranges
     with _next_id("vpcs.random_vpc_id", account.vpc):
         ec2.create_vpc(CidrBlock=str(first))
     for block in others:
         ec2.associate_vpc_cidr_block(VpcId=account.vpc, CidrBlock=str(block))
     admit_members(ec2, account.vpc, *map(str, account.ranges))
-    zones = [zone["ZoneName"] for zone in ec2.describe_availability_zones()["AvailabilityZones"]]
     # moto knows no instance types for some regions, such as those of China and GovCloud.
     offerings = [{"InstanceType": INSTANCE_TYPE, "Location": zone} for zone in zones]
     INSTANCE_TYPE_OFFERINGS["availability-zone"].setdefault(account.region, offerings)
