@@ -9,10 +9,11 @@ from typing import Any
 
 import tomlkit
 
-from agent.config.model import Config
+from agent.config.model import Config, ResourceSetup
 from agent.config.schema.notify import NotifyTable
 from agent.config.tables import ResourceTable
 from agent.config.toml.reader import parameters_of
+from agent.core.ids import Tag
 from agent.core.model import Resource
 from agent.mock.demo.report import Untested
 from agent.mock.hosts.sandbox import SHARED
@@ -31,11 +32,17 @@ _LOG_MESSAGE = 'printf "%s %s\\n" "$0" "$(cat)" >>"$1"'  # $0 is the destination
 _OMITTED = ("watchdog", "console", "pool", "rule", "class", "health", "notify")
 
 
+def _find_resources(config: Config) -> dict[Tag, ResourceSetup]:
+    """Return the resources of the hierarchies. Those of the pools do not run in the demo."""
+    tags = (resource.tag for hierarchy in config.cluster.hierarchies for resource in hierarchy.resources)
+    return {tag: config.resources[tag] for tag in tags}
+
+
 def find_mount_points(config: Config, node: str) -> dict[Path, Path]:
     """Return the mount point of each filesystem on `node`, with the directory that stands in for it."""
     return {
         parameters.mount_point: VOLUMES / tag
-        for tag, setup in config.resources.items()
+        for tag, setup in _find_resources(config).items()
         for name, parameters in setup.parameters.items()
         if setup.kit == "filesystem" and name == node
     }
@@ -43,7 +50,7 @@ def find_mount_points(config: Config, node: str) -> dict[Path, Path]:
 
 def find_programs(config: Config) -> Iterator[Path]:
     """Yield the scripts and the health check commands that really run."""
-    for setup in config.resources.values():
+    for setup in _find_resources(config).values():
         if setup.kit == SCRIPT_KIT:
             for parameters in setup.parameters.values():
                 yield from parameters.scripts()
@@ -57,7 +64,7 @@ def list_untested(config: Config) -> list[Untested]:
         Untested(
             name=tag, kind=setup.kit, replacement="directory" if setup.kit == "filesystem" else "stand-in"
         )
-        for tag, setup in config.resources.items()
+        for tag, setup in _find_resources(config).items()
         if setup.kit not in REAL_KITS
     ]
     settings = {
