@@ -15,7 +15,6 @@ import pytest
 
 from agent.backups.restore.exchange import Exchange, Journal
 from agent.executor.starts.restore_gate import MARKER, WORK_DIRECTORY
-from agent.guided import jobs
 from agent.guided.hosts import directories, system
 from agent.guided.hosts.tree_copy import TreeCopy, merge
 from agent.guided.steps import StepError
@@ -25,6 +24,7 @@ from agent.protect.inspection import engines
 from agent.protect.unprotect import data, moved_database
 from agent.readiness.comparison.file_facts import read_facts
 from agent.readiness.comparison.links import find_included_files, read_settings
+from agent.readiness.jobs import schedules
 from agent.system.files.pem import converted_pem
 from recovery_kits.filesystem import kit as filesystem
 from recovery_kits.haproxy.certificates import pem
@@ -51,7 +51,7 @@ def create(path: Path, text: str | None = None) -> Path:
     [
         lambda path: read_facts(path, follow_links=True).head.decode(),
         lambda path: "".join(read_settings(path)),
-        jobs._read,
+        schedules.read_text,
         lambda path: pem._read(path).decode(),
         lambda path: converted_pem(path) or path.read_text(),
     ],
