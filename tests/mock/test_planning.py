@@ -20,7 +20,7 @@ from tests.mock.files import EXAMPLES, FENCING, INSTANCES, ROUTE, TABLES, allow,
 
 @pytest.mark.parametrize("file", EXAMPLES, ids=lambda file: file.parent.name)
 def test_example_gets_its_addresses_and_the_output_of_iam_policy(
-    file: Path, capsys: pytest.CaptureFixture[str]
+    file: Path, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     config = load(file, kits())
     account = plan_account(config)
@@ -32,6 +32,8 @@ def test_example_gets_its_addresses_and_the_output_of_iam_policy(
         main(["--config", str(file), "iam-policy", "--account", account.id, "--region", account.region]) == 0
     )
     assert json.loads(account.policy) == json.loads(capsys.readouterr().out)
+    (policy_file := tmp_path / "policy.json").write_text(account.policy)
+    assert plan_account(config, policy_file) == account
 
 
 def test_account_has_the_instances_and_region_of_the_file(tmp_path: Path) -> None:

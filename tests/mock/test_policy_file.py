@@ -14,7 +14,11 @@ import pytest
 from agent.mock.aws.policy_file import read_policy
 from agent.mock.aws.statements import covers, is_satisfied
 from agent.mock.errors import MockError
+from recovery_kits.contract import Permission
 from tests.mock.files import allow
+
+OWN_RECORDS = {"ForAllValues:StringLike": {"dynamodb:LeadingKeys": "shop/*"}}
+REQUIRED = (Permission(why="Vote", actions=("dynamodb:PutItem",), conditions=OWN_RECORDS),)
 
 
 def document(*statements: Any) -> str:
@@ -26,7 +30,14 @@ def document(*statements: Any) -> str:
     [
         ("", ":1: the policy is not JSON"),
         ('{\n"Statement": [,]}', ":2: the policy is not JSON"),
-        ("[" * 100_000, "the policy is not JSON"),
+        ("[" * 100_000, "cannot parse the policy"),
+        ('{"Statement": [], "Statement": []}', 'has "Statement" more than once'),
+        ('{"Version": "2024-01-31", "Statement": []}', '"Version" must be "2012-10-17"'),
+        (
+            document(allow(Effect="Deny", Condition={"Bool": {"aws:ViaAWSService": "false"}})),
+            'statement 1: the mock cannot evaluate the condition key "aws:ViaAWSService"',
+        ),
+        (document(allow(resource="arn:aws:dynamodb:*:*:table/${aws:userid}")), "the variable ${aws:userid}"),
         (" " * 2_000_000, "too large"),
         ('{"PolicyDocument": {}}', 'it has no "Statement"'),
         (document(allow(), "x"), "statement 2: it must be an object"),
@@ -45,12 +56,21 @@ def test_bad_policy_is_refused_with_its_place(tmp_path: Path, text: str, problem
     file = tmp_path / "policy.json"
     file.write_text(text)
     with pytest.raises(MockError, match=f"^{re.escape(str(file))}.*{re.escape(problem)}"):
-        read_policy(file)
+        read_policy(file, REQUIRED)
+
+
+def test_known_keys_and_statements_about_other_calls_are_accepted(tmp_path: Path) -> None:
+    text = document(
+        allow("dynamodb:*", Condition={**OWN_RECORDS, "StringLike": {"AWS:resourcetag/team": "${*}"}}),
+        allow("s3:ListBucket", Condition={"StringLike": {"s3:prefix": "${aws:userid}/*"}}),
+    )
+    (file := tmp_path / "policy.json").write_text(text, encoding="utf-16")
+    assert read_policy(file, REQUIRED).text == text
 
 
 def test_missing_policy_is_refused(tmp_path: Path) -> None:
     with pytest.raises(MockError, match=r"cannot read the policy .*absent: No such file"):
-        read_policy(tmp_path / "absent")
+        read_policy(tmp_path / "absent", REQUIRED)
 
 
 def test_every_accepted_policy_can_be_evaluated(tmp_path: Path) -> None:
@@ -60,7 +80,7 @@ def test_every_accepted_policy_can_be_evaluated(tmp_path: Path) -> None:
         statement = allow() | {rng.choice(["Effect", "Action", "Resource", "Condition"]): rng.choice(values)}
         file.write_text(document(statement))
         with contextlib.suppress(MockError):
-            read_policy(file)
+            read_policy(file, REQUIRED)
             assert covers(statement, "ec2:X", "arn:x") in (True, False)
             assert is_satisfied(statement.get("Condition", {}), {"k": ["v"]}) in (True, False)
             accepted += 1

@@ -34,7 +34,8 @@ def plan_account(config: Config, policy_file: Path | None = None) -> Account:
 
     The nodes' role has the policy in `policy_file`, or else the output of `kage iam-policy`.
     """
-    policy = read_policy(policy_file) if policy_file else PolicyFile("")
+    required = required_permissions(config, None)
+    policy = read_policy(policy_file, required) if policy_file else PolicyFile("")
     account = policy.account or DEFAULT_ACCOUNT
     region = config.aws.region or policy.region or DEFAULT_REGION
     routes: list[RouteParameters] = _parameters(config, "route")
@@ -47,7 +48,7 @@ def plan_account(config: Config, policy_file: Path | None = None) -> Account:
     instances = _instances(config, addresses, subnets)
     client = subnets.add_spare()
     tables = _route_tables(config, instances, policy, subnets, first=client.network)
-    generated = build_policy(required_permissions(config, None), ArnScope(account=account, region=region))
+    generated = build_policy(required, ArnScope(account=account, region=region))
     return Account(
         id=account,
         region=region,

@@ -4,17 +4,30 @@ from __future__ import annotations
 
 import json
 import re
+from collections import Counter
+from collections.abc import Collection
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from agent.mock.aws.statements import OPERATORS, as_list, base_operator
+from agent.mock.aws.statements import OPERATORS, as_list, base_operator, covers_action
 from agent.mock.errors import MockError
+from recovery_kits.contract import Permission
 
 MAX_BYTES = 1 << 20
 EXAMPLE = "`kage --config FILE iam-policy` prints a valid policy"
 _ELEMENTS = ("Sid", "Effect", "Action", "NotAction", "Resource", "NotResource", "Condition")
+_VERSIONS = ("2012-10-17", "2008-10-17")
+# The condition keys that `server.condition_keys` supplies, apart from those of the generated policy.
+_GENERAL_KEYS = (
+    "aws:CurrentTime",
+    "aws:RequestedRegion",
+    "aws:SecureTransport",
+    "aws:ResourceTag",
+    "ec2:ResourceTag",
+    "ec2:Vpc",
+)
 _OWN_ARN = r"arn:[\w*-]+:(?:ec2|dynamodb):"
 
 
@@ -29,16 +42,22 @@ class PolicyFile:
     route_tables: tuple[str, ...] = ()
 
 
-def read_policy(path: Path) -> PolicyFile:
-    """Read a role's policy. Raise `MockError` if it is invalid, or if the mock cannot evaluate it."""
+def read_policy(path: Path, required: Collection[Permission]) -> PolicyFile:
+    """Read the policy of a role that needs the permissions `required`.
+
+    Raise `MockError` if the policy is invalid, or if the mock cannot evaluate it as IAM would.
+    """
     document = _read_json(path)
     if not isinstance(document, dict) or "Statement" not in document:
         raise MockError(f'{path}: the file is not an IAM policy, because it has no "Statement"', EXAMPLE)
+    if document.get("Version", _VERSIONS[0]) not in _VERSIONS:
+        raise MockError(f'{path}: "Version" must be "{_VERSIONS[0]}"', EXAMPLE)
     statements = as_list(document["Statement"])
     for number, statement in enumerate(statements, 1):
         if problem := _find_problem(statement):
             raise MockError(f"{path}: statement {number}: {problem}", EXAMPLE)
         _check_operators(statement.get("Condition", {}), f"{path}: statement {number}")
+        _check_keys(statement, required, f"{path}: statement {number}")
     allowed = json.dumps([statement for statement in statements if statement["Effect"] == "Allow"])
     return PolicyFile(
         json.dumps(document),
@@ -58,11 +77,19 @@ def _read_json(path: Path) -> object:
     if len(content) > MAX_BYTES:
         raise MockError(f"{path}: the file is too large for an IAM policy", EXAMPLE)
     try:
-        return json.loads(content)
+        return json.loads(content, object_pairs_hook=_unique_members)
     except json.JSONDecodeError as error:
         raise MockError(f"{path}:{error.lineno}: the policy is not JSON: {error.msg}", EXAMPLE) from error
     except (ValueError, RecursionError) as error:
-        raise MockError(f"{path}: the policy is not JSON: {error}", EXAMPLE) from error
+        raise MockError(f"{path}: cannot parse the policy: {error}", EXAMPLE) from error
+
+
+def _unique_members(members: list[tuple[str, object]]) -> dict[str, object]:
+    """Build a JSON object. Raise ValueError for a repeated name, of which only the last would apply."""
+    for name, count in Counter(name for name, _ in members).items():
+        if count > 1:
+            raise ValueError(f"an object has {json.dumps(name)} more than once")
+    return dict(members)
 
 
 def _find_problem(statement: object) -> str | None:
@@ -101,6 +128,26 @@ def _check_operators(condition: dict[str, dict[str, Any]], where: str) -> None:
                 if not _is_time(str(value)):
                     remedy = "write it with a time zone, as in 2030-01-01T00:00:00Z"
                     raise MockError(f"{where}: the mock cannot read the time {value}", remedy)
+
+
+def _check_keys(statement: dict[str, Any], required: Collection[Permission], where: str) -> None:
+    """Refuse a statement about the nodes' calls if it depends on a value that the mock's requests lack.
+
+    The mock would ignore such a statement, and so could allow a call that AWS denies, or the reverse.
+    """
+    if not any(covers_action(statement, action) for needed in required for action in needed.actions):
+        return
+    remedy = "use a copy of the policy without it"
+    if variable := re.search(r"\$\{(?!\*\})[^}\"]*\}", json.dumps(statement)):
+        raise MockError(f"{where}: the mock cannot evaluate the variable {variable[0]}", remedy)
+    generated = (key for needed in required for tests in needed.conditions.values() for key in tests)
+    known = {key.partition("/")[0] for key in (*_GENERAL_KEYS, *generated)}
+    for key in (key for tests in statement.get("Condition", {}).values() for key in tests):
+        if key.partition("/")[0].lower() not in map(str.lower, known):
+            raise MockError(
+                f"{where}: the mock cannot evaluate the condition key {json.dumps(key)}",
+                f"{remedy}; the mock knows {', '.join(sorted(known))}",
+            )
 
 
 def _is_time(text: str) -> bool:

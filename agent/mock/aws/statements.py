@@ -48,8 +48,13 @@ def base_operator(name: str) -> str:
 
 def covers(statement: Mapping[str, Any], action: str, resource: str) -> bool:
     """Return whether the statement is about this action and resource, regardless of its condition."""
-    is_action = _matches(statement, "Action", lambda pattern: _is_like(action.lower(), pattern.lower()))
-    return is_action and _matches(statement, "Resource", lambda pattern: _is_like(resource, pattern))
+    is_resource = _matches(statement, "Resource", lambda pattern: _is_like(resource, pattern))
+    return is_resource and covers_action(statement, action)
+
+
+def covers_action(statement: Mapping[str, Any], action: str) -> bool:
+    """Return whether the statement is about this action, on any resource."""
+    return _matches(statement, "Action", lambda pattern: _is_like(action.lower(), pattern.lower()))
 
 
 def _matches(statement: Mapping[str, Any], element: str, test: Callable[[str], bool]) -> bool:
