@@ -18,8 +18,10 @@ from agent.executor.checks.check_runner import own_finding
 from agent.executor.starts.data_placement import Placement, StorageMap
 from agent.executor.starts.preflight import predecessors_of
 from agent.readiness.comparison.hazards import SEARCH_TIMEOUT_S, Hazard
+from agent.readiness.comparison.needs import doubt
 from agent.readiness.comparison.scope import Scope
 from agent.readiness.essentials.observations import is_transient
+from agent.readiness.findings import HAZARD_SEARCH
 from agent.readiness.left_behind.devices import is_absent, is_brought
 from agent.readiness.left_behind.units import LeftBehind, StateSearch
 from agent.system.blocking import DiskRunner
@@ -96,12 +98,18 @@ class DataSearch:
         return unbrought
 
     async def identify_storage(self, name: HierarchyId) -> dict[str, str]:
-        """Return, on the owner, the identity of each filesystem that a standby must see as well."""
-        kits = self._setup_of(name).kits
-        with suppress(OSError):  # This includes the timeout. The kit's own check reports a disk that hangs.
+        """Return, on the owner, the identity of each filesystem that a standby must see as well.
+
+        The identity is "" if it cannot be read.
+        """
+        kits = _kits_of(self._setup_of(name), name)
+        tags = [tag for tag, kit in kits.items() if isinstance(kit, ProvidesStorage)]
+        identities = dict[str, str]()
+        with suppress(OSError):  # This includes the timeout.
             async with asyncio.timeout(SEARCH_TIMEOUT_S):
-                return await self._identify(kits, list(await self.list_unbrought_storage(name)))
-        return {}
+                tags = list(await self.list_unbrought_storage(name))
+                identities = await self._identify(kits, tags)
+        return {tag: identities.get(tag, "") for tag in tags}
 
     async def compare_storage(
         self, theirs: Mapping[str, str], owner: NodeId, name: HierarchyId
@@ -111,7 +119,9 @@ class DataSearch:
         hazards = list[Hazard]()
         for tag, ours in (await self._identify(kits, list(theirs))).items():
             kit = kits[Tag(tag)]
-            if ours != theirs[tag] and isinstance(kit, ProvidesStorage):
+            if not theirs[tag]:
+                hazards.append((HAZARD_SEARCH, doubt(f"{owner} cannot identify the filesystem of {tag}")))
+            elif ours != theirs[tag] and isinstance(kit, ProvidesStorage):
                 problem = message("shortfall-storage", tag=tag, ours=ours, theirs=theirs[tag], owner=owner)
                 remedy = f"put {tag} on a mirror, an EBS volume or storage that both nodes share"
                 hazards.append(_hazard(name, tag, own_finding(problem, remedy), kit.storage().root))

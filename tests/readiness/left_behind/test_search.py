@@ -14,6 +14,7 @@ from agent.api.reports.readiness_checks import CheckId
 from agent.config.load import parse
 from agent.core.ids import HierarchyId, NodeId
 from agent.executor.factory import KitFactory
+from agent.readiness.comparison.needs import doubt
 from agent.readiness.left_behind.search import DataSearch, Setup
 from recovery_kits.contract import KitError
 from recovery_kits.filesystem import FilesystemKit
@@ -125,6 +126,15 @@ async def test_filesystem_that_nothing_brings_must_be_the_same_on_a_standby(
     hazards = await search.compare_storage(theirs, OWNER, APP)
     assert [(tag, finding.path) for tag, finding in hazards] == [(tag, "/srv/a") for tag in compared]
     assert await make_search(root, UNIT + tables, [Path("/srv/a")]).identify_storage(APP) == {}
+
+
+@pytest.mark.parametrize("error", [TimeoutError(), KitError("fs", "check", "blkid has failed")])
+@on_loop
+async def test_filesystem_that_the_owner_cannot_identify_is_a_doubt(root, monkeypatch, error):
+    monkeypatch.setattr(FilesystemKit, "storage_identity", AsyncMock(side_effect=[error, "UUID 2"]))
+    search = make_search(root, UNIT + filesystem("/srv/a"))
+    ((_, finding),) = await search.compare_storage(await search.identify_storage(APP), OWNER, APP)
+    assert finding == doubt(f"{OWNER} cannot identify the filesystem of fs")
 
 
 @pytest.mark.parametrize("device", ["LABEL=data", "/dev/drbd0"])
