@@ -18,7 +18,6 @@ from agent.readiness.comparison.upgrades import Upgrades
 from agent.readiness.essentials.owner import HostEssentials
 from agent.readiness.essentials.standby import EssentialsCheck
 from agent.readiness.essentials.used_owner import UsedPathsServer
-from agent.readiness.essentials.used_standby import UsedPathsCheck
 from agent.readiness.left_behind.search import DataSearch, Setup
 from recovery_kits.contract import ProvidesStorage, Run, Same
 
@@ -79,11 +78,15 @@ class ApplicationFiles:
             storage_roots=self.storage_roots,
         )
         UsedPathsServer(self.host, run=run, rpc=rpc, packages=self.packages, state_dir=state_dir)
-        used = UsedPathsCheck(
-            node.state.me, self.host.disk, rpc=rpc, packages=self.packages, state_dir=state_dir
-        )
         self.essentials = EssentialsCheck(
-            node, self.needs, self.host, run=run, rpc=rpc, packages=self.packages, uses=uses, used=used
+            node,
+            self.needs,
+            self.host,
+            run=run,
+            rpc=rpc,
+            packages=self.packages,
+            uses=uses,
+            state_dir=state_dir,
         )
 
     def scope(self, name: str) -> Scope:

@@ -20,13 +20,12 @@ from agent.readiness.comparison.discovery import read_properties
 from agent.readiness.comparison.needs import OwnerNeeds
 from agent.readiness.comparison.packages import Package
 from agent.readiness.comparison.scope import Scope
-from agent.readiness.essentials import accounts, code, credentials, owner, units
+from agent.readiness.essentials import accounts, code, credentials, owner, units, used_owner
 from agent.readiness.essentials.faults import Fault, FileUse, Permissions, find_occupants
 from agent.readiness.essentials.standby import EssentialsCheck
 from agent.system.blocking import DiskRunner
 from agent.system.processes.programs import find_program
 from agent.system.systemd import start_effects
-from recovery_kits.contract import Finding
 from tests.readiness.comparison.test_comparison import create
 from tests.support.waiting import on_loop
 
@@ -41,23 +40,28 @@ def standby(unit, *, usable=True, listed=False, owners_package="", installed=(),
         if method is owner.GET_ESSENTIALS:
             is_cached = cached is not None and not request.is_fresh
             return owner.Essentials(units=[cached if is_cached else unit], is_cached=is_cached)
-        files = {use.path: owners_package for use in request.files if usable}
-        return owner.Confirmation(files=files, versions=versions or {})
+        if method is used_owner.GET_USED:
+            return used_owner.UsedPaths()
+        file = used_owner.OwnerFile(user="root", is_usable=usable, package=owners_package)
+        return used_owner.OwnerFacts(files={use.path: file for use in request.files}, versions=versions or {})
 
     packages = AsyncMock(reinstall_command=lambda name: f"reinstall {name}")
-    packages.owners.side_effect = lambda paths: dict.fromkeys(paths, "lib") if listed else {}
+    packages.owners.side_effect = lambda paths: {
+        path: "app" if path == "/app" else "lib" for path in paths if listed or path == "/app"
+    }
     packages.installed.return_value = {name: Package("1", name) for name in installed}
     packages.all_owners.return_value = packages.digests.return_value = {}
     packages.files.return_value = []
     node = SimpleNamespace(state=SimpleNamespace(me="b"))
     return EssentialsCheck(
         node,
-        Mock(scope=lambda _name: Scope()),
+        Mock(scope=lambda _name: Scope(), trees=lambda _name: []),
         Mock(disk=DiskRunner(5)),
         run=AsyncMock(return_value=""),
         rpc=Mock(call=call),
         packages=packages,
         uses=lambda _name: (),
+        state_dir=Path("/nonexistent"),
     )
 
 
@@ -71,15 +75,26 @@ async def codes(check):
         ({}, True),
         ({"usable": False}, False),
         ({"listed": True, "owners_package": "lib", "installed": ["lib"]}, True),
-        ({"owners_package": "lib", "installed": ["lib"]}, False),
+        ({"owners_package": "lib", "installed": ["lib"], "versions": {"lib": "2"}}, False),
+        ({"owners_package": "lib1", "installed": ["app", "lib2"], "versions": {"app": "1"}}, True),
         ({"owners_package": "lib", "installed": ["app"], "versions": {"app": "1"}}, True),
         ({"owners_package": "lib", "installed": ["app"], "versions": {"app": "0.9"}}, False),
     ],
-    ids=["unpackaged", "shared fault", "damaged package", "other version", "no package", "newer application"],
+    ids=[
+        "unpackaged",
+        "shared fault",
+        "damaged package",
+        "other version",
+        "other interface",
+        "no package",
+        "newer application",
+    ],
 )
 @on_loop
 async def test_missing_library_is_a_problem_unless_a_version_explains_it(tmp_path, situation, is_problem):
-    unit = units.UnitNeeds(tag="web", unit="web.service", libraries=[str(tmp_path / "libx.so.1")])
+    unit = units.UnitNeeds(
+        tag="web", unit="web.service", origins=["/app"], libraries=[str(tmp_path / "libx.so.1")]
+    )
     assert await codes(standby(unit, **situation)) == ["needed-file"] * is_problem
 
 
@@ -108,13 +123,37 @@ async def test_log_directory_without_an_open_log_is_needed_if_a_setting_names_it
     assert [finding.code for _, finding in found] == expected
 
 
+@pytest.mark.parametrize(
+    ("packaged", "expected"), [({"/var/no-logs": {"app"}}, ["needed-directory"]), ({}, [])]
+)
 @on_loop
-async def test_findings_include_those_about_used_paths():
-    check = standby(units.UnitNeeds(tag="web", unit="web.service"))
-    check._needs.trees = lambda _name: []
-    check._used = AsyncMock()
-    check._used.check.return_value = [Finding("is missing", "", code="used-file")]
-    assert await codes(check) == ["used-file"]
+async def test_log_directory_that_a_script_may_create_is_needed_only_if_it_is_packaged(packaged, expected):
+    logs = ["/var/no-logs"]
+    check = standby(
+        units.UnitNeeds(tag="web", unit="web", scripted_log_directories=logs, start_user="nobody")
+    )
+    check._packages.all_owners.return_value = packaged
+    assert await codes(check) == expected
+
+
+@pytest.mark.parametrize(
+    ("command", "is_guess"),
+    [("mkdir -p ${APACHE_RUN_DIR:-/var/run/apache2}", True), ("mkdir -p /var/log/apache2", False)],
+)
+def test_variable_in_a_script_does_not_prove_that_it_creates_a_log_directory(monkeypatch, command, is_guess):
+    monkeypatch.setattr(units, "_belongs_to_host", lambda *_: True)
+    monkeypatch.setattr(units, "find_log_directories", lambda _pid: {"/var/log/apache2"})
+    start = f"{{ path=/bin/mkdir ; argv[]={command} ; ignore_errors=no ; pid=0 }}"
+    properties = defaultdict(str, ExecStartPre=start)
+    needs = units.describe_unit("web", "web.service", properties, [os.getpid()], scope=Scope())
+    assert (needs.log_directories, needs.scripted_log_directories) == ([], ["/var/log/apache2"] * is_guess)
+
+
+def test_path_on_a_filesystem_of_its_own_belongs_to_the_host_unless_it_moves(monkeypatch):
+    monkeypatch.setattr(units, "_TEMPORARY", re.compile(r"/tmp"))
+    assert Path("/proc").stat().st_dev != Path("/").stat().st_dev
+    assert units._belongs_to_host("/proc/version", Scope())
+    assert not units._belongs_to_host("/proc/version", Scope(moving=[Path("/proc")]))
 
 
 SNIPPET = {"snippets/host.conf": "ssl_certificate ETC/host.pem;"}
@@ -139,8 +178,7 @@ async def test_certificate_of_the_host_is_needed_if_a_setting_names_it(
 ):
     certificate = tmp_path / "host.pem"
     monkeypatch.setattr(credentials, "ETC", tmp_path)
-    for module in ("credentials", "standby"):
-        monkeypatch.setattr(f"agent.readiness.essentials.{module}.GENERATED_CREDENTIALS", (str(certificate),))
+    monkeypatch.setattr(credentials, "GENERATED_CREDENTIALS", (str(certificate),))
     (tmp_path / "link.pem").symlink_to(certificate)
     for name, text in settings.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
@@ -215,8 +253,7 @@ def test_faults_of_files(tmp_path):
 
 def test_unit_is_described_from_its_processes_and_properties(monkeypatch):
     monkeypatch.setattr(units, "FIRST_EPHEMERAL_PORT", 1 << 16)
-    monkeypatch.setattr(units, "is_on_system_disk", lambda _path: True)
-    monkeypatch.setattr(Path, "resolve", lambda path, **_options: path)
+    monkeypatch.setattr(units.os.path, "exists", lambda _path: True)
     start = "{ path=%s ; argv[]=%s ; ignore_errors=%s ; pid=0 }"
     properties = defaultdict(
         str,

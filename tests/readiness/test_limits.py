@@ -9,8 +9,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from agent.readiness.comparison.scope import Scope
-from agent.readiness.essentials import code, observations, owner, processes, used_standby
-from agent.readiness.essentials import standby as standby_module
+from agent.readiness.essentials import code, examiner, observations, owner, processes, used_owner
 from agent.readiness.essentials.units import UnitNeeds
 from agent.readiness.findings import sort_findings
 from tests.readiness.test_essentials import NEEDS, standby
@@ -62,14 +61,17 @@ def test_only_files_of_code_count_towards_the_limit(tmp_path, monkeypatch):
 @pytest.mark.parametrize("needed", [[], ["lib9.so"]])
 @on_loop
 async def test_faults_that_both_nodes_share_hide_no_other_fault(tmp_path, monkeypatch, needed):
-    monkeypatch.setattr(standby_module, "SUSPECTS_PER_REQUEST", 3)
+    monkeypatch.setattr(examiner, "SUSPECTS_PER_REQUEST", 3)
     unit = UnitNeeds(tag="web", unit="web.service", libraries=[f"{tmp_path}/lib{n}.so" for n in range(10)])
     paths = [f"{tmp_path}/{name}" for name in needed]
 
     async def call(_owner, method, request):
         if method is owner.GET_ESSENTIALS:
             return owner.Essentials(units=[unit])
-        return owner.Confirmation(files={use.path: "" for use in request.files if use.path in paths})
+        if method is used_owner.GET_USED:
+            return used_owner.UsedPaths()
+        file = used_owner.OwnerFile(user="root", is_usable=True)
+        return used_owner.OwnerFacts(files={use.path: file for use in request.files if use.path in paths})
 
     check = standby(unit)
     check._rpc.call = call
@@ -89,7 +91,7 @@ async def test_last_of_many_archives_is_compared(pair):
 
 @on_loop
 async def test_observation_at_its_limit_is_unknown_until_a_part_is_accepted(pair, monkeypatch):
-    for module in (observations, used_standby):
+    for module in (observations, examiner):
         monkeypatch.setattr(module, "MAX_OBSERVED_FILES", 2)
     pair.owner.write("many/a many/b z")
     pair.standby.write("many/a many/b")

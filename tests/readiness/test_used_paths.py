@@ -22,10 +22,12 @@ from agent.protect.standbys import compared
 from agent.readiness.comparison import usage
 from agent.readiness.comparison.packages import Package
 from agent.readiness.comparison.scope import Scope
-from agent.readiness.essentials import holdings, observations, used_owner, used_standby
+from agent.readiness.essentials import examiner, exemptions, holdings, need_list, observations, used_owner
 from agent.readiness.essentials.code import CodeTree
-from agent.readiness.essentials.faults import Permissions
+from agent.readiness.essentials.faults import Fault, Permissions
+from agent.readiness.essentials.learning import Learned
 from agent.readiness.essentials.observations import Observation, load_observation
+from agent.readiness.essentials.standby import EssentialsCheck
 from agent.readiness.essentials.units import UnitNeeds
 from agent.readiness.findings import sort_findings
 from agent.system.blocking import DiskRunner
@@ -50,8 +52,11 @@ class Host:
         self.packages.installed.side_effect = lambda: {
             name: Package(version, name) for name, version in self.versions.items()
         }
+        self.packages.digests.return_value = {}
         self.packages.owners.side_effect = self._find_owners
-        self.packages.all_owners.side_effect = self._find_owners
+        self.packages.all_owners.side_effect = lambda paths: {
+            path: {name} for path, name in self._find_owners(paths).items()
+        }
 
     def write(self, names: str, content: str = "content") -> None:
         for name in names.split():
@@ -70,6 +75,7 @@ class Pair:
         self.owner = Host(folder / "a")
         self.standby = Host(folder / "b")
         self.user = "app"
+        self.learned = Learned()
         self.held = holdings.Holdings([], [], StartEffects((), ""), time.time() + 86_400)
 
     @contextmanager
@@ -99,7 +105,11 @@ class Pair:
         handlers = {}
         disk = DiskRunner(600)
         used_owner.UsedPathsServer(
-            Mock(disk=disk, find_holdings=AsyncMock(return_value={UNIT: self.held})),
+            Mock(
+                disk=disk,
+                find_holdings=AsyncMock(return_value={UNIT: self.held}),
+                find_learned=AsyncMock(return_value=self.learned),
+            ),
             run=run_async,
             rpc=Mock(register=lambda method, handler: handlers.update({method.topic: handler})),
             packages=self.owner.packages,
@@ -110,13 +120,28 @@ class Pair:
             with self.on(self.owner):
                 return await handlers[method.topic](request)
 
-        check = used_standby.UsedPathsCheck(
-            "b", disk, rpc=Mock(call=call), packages=self.standby.packages, state_dir=self.standby.state_dir
+        check = EssentialsCheck(
+            Mock(state=Mock(me="b")),
+            Mock(),
+            Mock(disk=disk),
+            run=run_async,
+            rpc=Mock(call=call),
+            packages=self.standby.packages,
+            uses=lambda _name: (),
+            state_dir=self.standby.state_dir,
         )
-        unit = UnitNeeds(tag="app", unit=UNIT, origins=["/app"], start_user=self.user)
-        defaults = {"name": "app", "owner": "a", "units": [unit], "scope": Scope()}
+        unit = UnitNeeds(tag="app", unit=UNIT, start_user=self.user)
+        defaults = {
+            "name": "app",
+            "owner": "a",
+            "units": [unit],
+            "scope": Scope(),
+            "packages": {UNIT: ["app"]},
+        }
         with self.on(self.standby):
-            return await check.check(used_standby.Subject(**defaults | subject))
+            used = await check._fetch_used("a", "app")
+            found = await check._examiner.examine(need_list.Subject(**defaults | subject, used=used))
+        return [finding for _, finding in found]
 
     async def list_checks(self, **subject) -> list[str]:
         """Return the ID of each finding. That of a note is in parentheses."""
@@ -138,7 +163,7 @@ def pair(tmp_path, monkeypatch):
     monkeypatch.setattr(
         observations, "_SCRATCH", Mock(search=lambda path: pattern.search(path.removeprefix(root)))
     )
-    for module in (observations, used_owner, used_standby):
+    for module in (observations, used_owner, need_list, exemptions):
         monkeypatch.setattr(module, "is_distributed", lambda path: path.startswith(f"{root}/usr/"))
     monkeypatch.setattr(used_owner, "find_owner_names", lambda _status: ("root", "root"))
     return hosts
@@ -431,10 +456,13 @@ async def test_directory_that_is_younger_than_the_start_stands_for_its_parent(pa
 
 
 def test_remedy_for_a_directory_in_run_survives_a_reboot():
-    check = used_standby.UsedPathsCheck("b", Mock(), rpc=Mock(), packages=Mock(), state_dir=Mock())
-    subject = used_standby.Subject(name="app", owner="a", units=[], scope=Scope())
-    assert "tmpfiles.d" in check._describe_directory(subject, "/run/app", "app").remedy
-    assert "install -d -o app /srv/app" in check._describe_directory(subject, "/srv/app", "app").remedy
+    def suggest(path):
+        need = need_list.Need(path, need_list.Rule.DIRECTORY, need_list.Source.KEPT, users=("app",))
+        check = examiner.Examiner("b", Mock(), rpc=Mock(), packages=Mock())
+        return check._suggest(exemptions.Suspect(need, Fault.MISSING), Mock())
+
+    assert "tmpfiles.d" in suggest("/run/app")
+    assert "install -d -o app /srv/app" in suggest("/srv/app")
 
 
 def test_holdings_are_the_written_files_sockets_and_archives_of_a_process(tmp_path, monkeypatch):

@@ -36,11 +36,14 @@ from tests.released.schema import schema
 # The JSON fields that were added to the topics of the previous release, which ignores them.
 ADDED_FIELDS = {
     "diagnoses": {"reason", "output"},
+    "essentials": {"scripted_log_directories"},
+    "examine-paths": {"is_private"},
     "host": {"jobs"},
     "pool-report": {"output"},
     "pool-show": {"output"},
     "resource-activity": {"output"},
     "takeover-needs": {"directories"},
+    "used-paths": {"learned"},
 }
 # The JSON fields that the previous release sends, but reads only from peers of even earlier releases.
 RETIRED_FIELDS = {"configuration": {"earlier"}, "host": {"outdated"}}

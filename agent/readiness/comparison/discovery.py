@@ -18,6 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from agent.readiness.comparison.fingerprint import DYNAMIC_IDS
 from agent.readiness.comparison.packages import PackageDatabase
 from agent.readiness.comparison.scope import TREE, Scope, always_differs, is_distributed, is_host_wide
 from agent.readiness.comparison.usage import paths_in_use
@@ -40,7 +41,6 @@ _PROPERTIES = (
     *("Id", "Names", "FragmentPath", "SourcePath", "DropInPaths", "EnvironmentFiles", "Environment"),
     *("WorkingDirectory", "ConfigurationDirectory", "User", "Group", "SupplementaryGroups", *_COMMANDS),
 )
-_DYNAMIC_IDS = range(61184, 65520)  # systemd allocates these at each start of a unit with DynamicUser.
 # The packages of these programs do not belong to the application that they start.
 _LAUNCHER = re.compile(
     r"(ba|da|z)?sh|env|true|sleep|nice|flock|su|sudo|runuser|setpriv|start-stop-daemon|systemctl|systemd-.*"
@@ -261,10 +261,10 @@ def _find_accounts(unit: Properties, pids: list[int]) -> set[Same]:
         with suppress(KeyError):
             gids.add(grp.getgrnam(name).gr_gid)
     accounts = set[Same]()
-    for uid in uids.difference([0], _DYNAMIC_IDS):
+    for uid in uids.difference([0], DYNAMIC_IDS):
         with suppress(KeyError):
             accounts.add(Same("user", pwd.getpwuid(uid).pw_name))
-    for gid in gids.difference([0], _DYNAMIC_IDS):
+    for gid in gids.difference([0], DYNAMIC_IDS):
         with suppress(KeyError):
             accounts.add(Same("group", grp.getgrgid(gid).gr_name))
     return accounts

@@ -37,6 +37,8 @@ _MAX_CHAIN_LENGTH = 5  # A file with more certificates is a trust store.
 _TIMEOUT_S = 3.0
 _MAX_DISK_CALLS = 4
 _EMPTY = "an empty directory"
+DYNAMIC_IDS = range(61_184, 65_520)  # systemd allocates these at each start of a unit with DynamicUser.
+_ALLOCATED_IDS = Path("/run/systemd/dynamic-uid")
 
 T = TypeVar("T")
 
@@ -190,11 +192,17 @@ def _user_fingerprint(name: str) -> str:
         entry = pwd.getpwnam(name)
     except KeyError:
         return ABSENT
-    return f"uid {entry.pw_uid}"
+    return ABSENT if _is_dynamic(entry.pw_uid) else f"uid {entry.pw_uid}"
 
 
 def _group_fingerprint(name: str) -> str:
     try:
-        return f"gid {grp.getgrnam(name).gr_gid}"
+        entry = grp.getgrnam(name)
     except KeyError:
         return ABSENT
+    return ABSENT if _is_dynamic(entry.gr_gid) else f"gid {entry.gr_gid}"
+
+
+def _is_dynamic(number: int) -> bool:
+    """Return whether systemd has created an account for a running unit, as it would on any other node."""
+    return number in DYNAMIC_IDS and (_ALLOCATED_IDS / str(number)).exists()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import os
 import pwd
-import re
 import stat
 from collections.abc import Collection, Iterable
 from contextlib import suppress
@@ -31,6 +30,7 @@ class Fault(StrEnum):
     EMPTY = "empty"
     NOT_EXECUTABLE = "not-executable"
     UNREADABLE = "unreadable"
+    DIFFERS = "differs"
 
 
 class FileUse(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -111,18 +111,6 @@ def name_fault(fault: Fault, user: str) -> Phrase:
         Fault.NOT_EXECUTABLE: message("needed-not-executable"),
         Fault.UNREADABLE: message("needed-unreadable", item=user),
     }[fault]
-
-
-def has_other_version(library: str) -> bool:
-    """Return whether a missing, unpackaged library may belong to another release than this host has."""
-    path = Path(library)
-    if not path.parent.is_dir():
-        return True
-    stem = re.split(r"[-.]", path.name)[0]
-    return any(
-        re.split(r"[-.]", other.name)[0] == stem and ".so" in other.name and not other.is_symlink()
-        for other in path.parent.iterdir()
-    )
 
 
 def _find_ids(user: str) -> tuple[int, frozenset[int]]:

@@ -30,6 +30,7 @@ class Holdings(NamedTuple):
     archives: list[str]  # The archives of code that are open for reading.
     start: StartEffects
     started_at: float  # The Unix time at which the last start began, or now if there was none.
+    read: Sequence[str] = ()  # The files that are open only for reading.
 
 
 def find_holdings(properties: Properties, pids: Sequence[int]) -> Holdings:
@@ -45,7 +46,8 @@ def find_holdings(properties: Properties, pids: Sequence[int]) -> Holdings:
     }
     began_us = int(properties["InactiveExitTimestampMonotonic"] or 0)
     started_at = time.time() - (time.monotonic() - began_us / 1e6 if began_us else 0)
-    return Holdings(_select(kept), _select(archives), StartEffects.of_unit(properties), started_at)
+    read = _select({path for path, _ in opened} - kept)
+    return Holdings(_select(kept), _select(archives), StartEffects.of_unit(properties), started_at, read)
 
 
 def _select(paths: set[str]) -> list[str]:

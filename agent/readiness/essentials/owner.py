@@ -27,6 +27,8 @@ from agent.readiness.essentials import holdings
 from agent.readiness.essentials.accounts import Account, Accounts
 from agent.readiness.essentials.code import CodeDigests, CodeTree, find_releases, find_served_directories
 from agent.readiness.essentials.faults import FileUse, Permissions
+from agent.readiness.essentials.learning import Inspection, Learned, inspect_unit
+from agent.readiness.essentials.logins import Logins, describe_logins
 from agent.readiness.essentials.units import PROPERTIES, UnitNeeds, describe_unit
 from agent.system.blocking import DiskRunner
 from recovery_kits.contract import Run
@@ -111,6 +113,7 @@ class HostEssentials:
         self._storage_roots = storage_roots
         self._units = dict[str, tuple[object, float, list[UnitNeeds]]]()  # with their basis and expiry
         self._holdings = dict[str, dict[str, holdings.Holdings]]()  # These expire with the units' needs.
+        self._inspections = dict[str, dict[str, Inspection]]()  # So do these.
         self._digests = CodeDigests()
         self.accounts = Accounts()
         self.disk = DiskRunner(DISK_TIMEOUT_S)
@@ -127,6 +130,20 @@ class HostEssentials:
         if name not in self._holdings:  # Otherwise, the standby's preceding request has renewed them.
             await self._describe_units(name, is_fresh=True)
         return self._holdings.get(name, {})
+
+    async def find_learned(self, name: HierarchyId) -> Learned:
+        """Return, on the owner, the inspections as of `find_holdings`, and the present PAM files."""
+        inspections = self._inspections.get(name, {})
+        logins = Logins()
+        if pam_names := {pam_name for found in inspections.values() for pam_name in found.pam_names}:
+            files = [entry for entry in (*self._needs.entries(name), *self._uses(name)) if is_required(entry)]
+            logins = await self.disk.run(partial(describe_logins, pam_names, files))
+        return Learned(
+            opened=sorted({path for found in inspections.values() for path in found.opened}),
+            mapped=sorted({path for found in inspections.values() for path in found.mapped}),
+            arguments={unit: found.arguments for unit, found in inspections.items()},
+            logins=logins,
+        )
 
     async def code_entries(self, name: HierarchyId) -> list[Path]:
         """Return, on the owner, `DIRECTORY/**` for each directory of the code. May raise OSError."""
@@ -209,6 +226,7 @@ class HostEssentials:
                 statuses[unit] = tag, await query_unit(self._run, unit)
         units = []
         held = dict[str, holdings.Holdings]()
+        inspections = dict[str, Inspection]()
         for unit, (tag, status) in statuses.items():
             properties = await read_properties(self._run, unit, ("Id", *PROPERTIES, *holdings.PROPERTIES))
             pids = await self.disk.run(status.pids)
@@ -216,6 +234,9 @@ class HostEssentials:
                 await self.disk.run(partial(describe_unit, tag, status.name, properties, pids, scope=scope))
             )
             held[status.name] = await self.disk.run(partial(holdings.find_holdings, properties, pids))
+            inspections[status.name] = await self.disk.run(
+                partial(inspect_unit, status.name, properties, pids, held[status.name])
+            )
         # A unit that has just started may not have opened everything yet.
         age_s = min([MAX_AGE_S, *(statuses[unit][1].active_for_s for _, unit in managed)])
         machines = self._node.context.machines
@@ -223,9 +244,13 @@ class HostEssentials:
         self._units[name] = basis, time.monotonic() + age_s, units
         self._holdings = {other: entry for other, entry in self._holdings.items() if other in machines}
         self._holdings[name] = held
+        self._inspections = {other: entry for other, entry in self._inspections.items() if other in machines}
+        self._inspections[name] = inspections
         return units, False
 
     async def _handle_confirm_request(self, suspects: Suspects) -> Confirmation:
+        """Answer a standby of 0.7.0. Later ones send all their suspects with `used_owner.EXAMINE`."""
+
         def confirm() -> list[str]:
             permissions = Permissions()
             return [use.path for use in suspects.files if permissions.confirms(use)]

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from agent.executor.starts.data_placement import is_on_system_disk
+from agent.readiness.comparison.fingerprint import DYNAMIC_IDS
 from agent.readiness.comparison.scope import Scope
 from agent.readiness.comparison.usage import find_loaded_code, find_log_directories
 from agent.readiness.essentials.processes import select_processes
@@ -42,7 +42,6 @@ PROPERTIES = (
     *start_effects.PROPERTIES,
 )
 FIRST_EPHEMERAL_PORT = 32_768  # A process may get such a port by chance, and another one at its next start.
-DYNAMIC_IDS = range(61_184, 65_520)
 _TEMPORARY = re.compile(r"/(run|tmp|dev|proc|sys|var/(run|tmp|lock))(/.*)?")
 # A process starts without these: the host's own settings load them, or it unpacks them itself.
 _OPTIONAL_LIBRARY = re.compile(r".*/(libnss_|pam_)[^/]*|/var/.*|.*/(\.?cache|te?mp)/.*")
@@ -67,6 +66,7 @@ class UnitNeeds(msgspec.Struct, frozen=True, kw_only=True):
     directories: list[str] = []  # systemd fails the start without these.
     log_directories: list[str] = []  # The unit has open files there.
     other_log_directories: list[str] = []  # The settings may name these, although no log is open.
+    scripted_log_directories: list[str] = []  # Logs are open there, and a script may create them.
     environment_files: list[str] = []  # systemd reads these as root.
     start_user: str = "root"
     users: list[str] = []  # The users of the processes, except root.
@@ -95,6 +95,7 @@ def describe_unit(
     main_programs = list_programs(parse_commands(properties, "ExecStart"))
     declared = [properties["WorkingDirectory"], *split_list(properties["ReadWritePaths"])]
     start = StartEffects.of_unit(properties)
+    logs = {path for pid in pids for path in find_log_directories(pid)}
 
     def uncreated(paths: Collection[str]) -> list[str]:
         return [path for path in on_host(paths) if not start.creates(path)]
@@ -108,7 +109,10 @@ def describe_unit(
             [path for pid in pids for path in _loaded_code(pid, started) if path not in programs]
         ),
         directories=uncreated([path for path in declared if path.startswith("/")]),
-        log_directories=uncreated([path for pid in pids for path in find_log_directories(pid)]),
+        log_directories=uncreated(logs),
+        scripted_log_directories=[
+            path for path in on_host(logs) if start.creates(path) and not start.names(path)
+        ],
         other_log_directories=uncreated(_list_log_directories()),
         environment_files=parse_environment_files(properties),
         start_user=properties["User"] or "root",
@@ -130,13 +134,7 @@ def _belongs_to_host(path: str, scope: Scope) -> bool:
     """Return whether a path exists here, and no takeover can bring it to a standby."""
     if _TEMPORARY.fullmatch(path) or not is_nameable(path) or scope.accepts(path) or scope.moves(Path(path)):
         return False
-    try:
-        real = Path(path).resolve(strict=True)
-        return is_on_system_disk(
-            real if real.is_dir() else real.parent
-        )  # An overlay's files have other devices.
-    except OSError:
-        return False
+    return os.path.exists(path)  # noqa: PTH110 (never raises)
 
 
 def shares_root(pid: int) -> bool:

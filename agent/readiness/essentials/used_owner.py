@@ -1,4 +1,4 @@
-"""The owner's side of the check of what an application was seen to use.
+"""The owner's side: serves what an application was seen to use, and its facts about a standby's suspects.
 
 Invariants:
 - Nothing on the host is modified.
@@ -19,19 +19,21 @@ import msgspec
 from agent.comm.rpc import Method, PeerRpc, compressed, json_of
 from agent.core.ids import HierarchyId
 from agent.readiness.comparison.file_facts import MAX_HEAD_BYTES, Detail, find_owner_names, read_facts
+from agent.readiness.comparison.fingerprint import DYNAMIC_IDS
 from agent.readiness.comparison.packages import PackageDatabase
 from agent.readiness.comparison.scope import is_distributed
 from agent.readiness.comparison.usage import MAX_OBSERVED_FILES, is_archive
 from agent.readiness.essentials.code import holds_code
 from agent.readiness.essentials.faults import Fault, FileUse, Permissions
 from agent.readiness.essentials.holdings import Holdings
+from agent.readiness.essentials.learning import Learned
 from agent.readiness.essentials.observations import Observation, load_observation
 from agent.readiness.essentials.owner import TIMEOUT_S, HostEssentials
-from agent.readiness.essentials.units import DYNAMIC_IDS
 from recovery_kits.contract import Run
 from recovery_kits.sdk.output import read_output
 from recovery_kits.systemd.unit import QUERY_ERRORS
 
+_CLOCK_TICK_S = 0.02  # The time of a file may lag behind the clock by one tick of the kernel.
 _MAX_BYTES = 16 << 20
 
 
@@ -42,6 +44,7 @@ class UsedPaths(msgspec.Struct, frozen=True, kw_only=True):
     observation: Observation = msgspec.field(default_factory=Observation)
     kept: dict[str, list[str]] = {}  # The files and sockets, by unit.
     archives: list[str] = []
+    learned: Learned = msgspec.field(default_factory=Learned)
 
 
 class Inquiry(msgspec.Struct, frozen=True, kw_only=True):
@@ -62,6 +65,7 @@ class OwnerFile(msgspec.Struct, frozen=True, kw_only=True):
     digest: str = ""
     package: str = ""
     holds_code: bool = False  # The file is an archive of code, whatever its name.
+    is_private: bool = False  # Not every user may read the file. An owner of 0.7.0 does not report this.
 
 
 class OwnerFacts(msgspec.Struct, frozen=True, kw_only=True):
@@ -101,12 +105,14 @@ class UsedPathsServer:
             if not (holdings := await self._host.find_holdings(HierarchyId(name))):
                 return UsedPaths()
             observation = await self._host.disk.run(partial(load_observation, self._state_dir, name))
+            learned = await self._host.find_learned(HierarchyId(name))
         except QUERY_ERRORS as error:
             return UsedPaths(error=str(error))
         return UsedPaths(
             observation=observation,
             kept={unit: held.kept for unit, held in holdings.items()},
             archives=[path for held in holdings.values() for path in held.archives],
+            learned=learned,
         )
 
     async def _handle_inquiry(self, inquiry: Inquiry) -> OwnerFacts:
@@ -115,7 +121,7 @@ class UsedPathsServer:
             holdings = await self._host.find_holdings(HierarchyId(inquiry.hierarchy))
             directories = await self._find_uncreated(inquiry.directories, list(holdings.values()))
             await self._packages.refresh()
-            packages = await self._find_packages(files)
+            packages = await self._find_packages([use for use in inquiry.files if use.path in files])
             installed = await self._packages.installed()
         except QUERY_ERRORS as error:
             return OwnerFacts(error=str(error))
@@ -129,9 +135,11 @@ class UsedPathsServer:
             versions={name: installed[name].version for name in names if name in installed},
         )
 
-    async def _find_packages(self, paths: Collection[str]) -> dict[str, str]:
+    async def _find_packages(self, uses: Collection[FileUse]) -> dict[str, str]:
         """Return the package of each file. An unlisted file in /usr gets that of its directory."""
-        parents = {path: str(Path(path).parent) for path in paths if is_distributed(path)}
+        paths = [use.path for use in uses]
+        generated = [use.path for use in uses if is_distributed(use.path) and not use.is_program]
+        parents = {path: str(Path(path).parent) for path in generated}
         owners = await self._packages.owners({*paths, *parents.values()})
         return {
             path: name for path in paths if (name := owners.get(path) or owners.get(parents.get(path, "")))
@@ -146,9 +154,9 @@ class UsedPathsServer:
         lineages = {path: [path, *map(str, Path(path).parents)] for path in existing}
         paths = sorted({path for lineage in lineages.values() for path in lineage})
         # Python cannot read the time of a file's creation. `stat` prints 0 if the filesystem has none.
-        output = await read_output(self._run, "stat", "--format=%W %n", "--", *paths)
-        born_at = {path: int(time) for time, path in re.findall(r"^(\d+) (/.*)$", output, re.MULTILINE)}
-        started_at = int(min(held.started_at for held in holdings))
+        output = await read_output(self._run, "stat", "--format=%.3W %n", "--", *paths)
+        born_at = {path: float(time) for time, path in re.findall(r"^([\d.]+) (/.*)$", output, re.MULTILINE)}
+        started_at = min(held.started_at for held in holdings) - _CLOCK_TICK_S
 
         def is_created(path: str) -> bool:
             return born_at.get(path, 0) >= started_at or any(held.start.may_create(path) for held in holdings)
@@ -170,11 +178,18 @@ def _examine_files(uses: Sequence[FileUse], compared: Collection[str]) -> dict[s
             status = Path(use.path).stat()
             files[use.path] = OwnerFile(
                 user="" if status.st_uid in DYNAMIC_IDS else find_owner_names(status)[0],
-                is_usable=fault is None,
+                is_usable=fault is None and stat.S_ISREG(status.st_mode),
                 digest=compute_digest(use.path) if use.path in compared else "",
-                holds_code=stat.S_ISREG(status.st_mode) and holds_code(use.path),
+                holds_code=stat.S_ISREG(status.st_mode) and _holds_code(use.path),
+                is_private=not status.st_mode & stat.S_IROTH,
             )
     return files
+
+
+def _holds_code(path: str) -> bool:
+    with suppress(PermissionError):  # The file is still needed.
+        return holds_code(path)
+    return False
 
 
 def compute_digest(path: str) -> str:

@@ -48,6 +48,11 @@ class StartEffects(NamedTuple):
         """Return whether systemd creates a directory, or a command that creates any names it."""
         return f"{directory}/".startswith(self.created) or _may_create(self.scripts, directory)
 
+    def names(self, directory: str) -> bool:
+        """Return whether `creates` holds without a guess about the value of a variable."""
+        is_named = _CREATES_DIRECTORY.search(self.scripts) and _top_of(directory) in self.scripts
+        return f"{directory}/".startswith(self.created) or bool(is_named)
+
     def creates_itself(self, directory: str) -> bool:
         """Return whether the start creates a directory, and not only one of its parents."""
         is_created = any(path.startswith(f"{directory}/") for path in self.created)
@@ -68,8 +73,13 @@ def _may_create(scripts: str, directory: str) -> bool:
     """Return whether a unit's commands may create a directory, or the one in /var/log that contains it."""
     commands = _CREATES_DIRECTORY.findall(scripts)
     is_log = directory.startswith("/var/log/")
-    name = str(Path(*Path(directory).parts[:4])) if is_log else directory
+    name = _top_of(directory)
     return bool(commands) and (name in scripts or (is_log and _may_create_by_variable(scripts, name)))
+
+
+def _top_of(directory: str) -> str:
+    """Return the entry of /var/log that contains a directory, or else the directory itself."""
+    return str(Path(*Path(directory).parts[:4])) if directory.startswith("/var/log/") else directory
 
 
 def _may_create_by_variable(scripts: str, directory: str) -> bool:
