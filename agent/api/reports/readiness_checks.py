@@ -152,11 +152,12 @@ CHECKS: dict[CheckId, Row] = {
         _FATAL,
     ),
     CheckId.USED_FILE: Row(
-        "A file that the units have read is missing or unreadable, or such an archive of code differs.",
+        "A file that the units have opened is missing or unreadable, or such an archive of code differs.",
         _FATAL,
     ),
     CheckId.USED_DIRECTORY: Row(
-        "A directory in which the units keep a file or socket is missing, and no start creates it.",
+        "A directory that the units' arguments name, or in which they keep a file or socket, is missing, and "
+        "no start creates it.",
         _FATAL,
     ),
     CheckId.PORT_OCCUPIED: Row("Another process listens on a port of a unit.", _FATAL),
