@@ -39,7 +39,7 @@ def script_findings(script: Path, key: str = "") -> list[Finding]:
                 else "specify the path of the script file",
             )
         ]
-    findings = _write_access_findings(script)
+    findings = write_access_findings(script)
     if not os.access(script, os.X_OK):
         findings.append(Finding(f"{script} is not executable", f"chmod +x {shell_word(script)}", code=code))
     return findings + interpreter_findings(script)
@@ -76,7 +76,7 @@ def interpreter_findings(script: Path) -> list[Finding]:
     return []
 
 
-def _write_access_findings(script: Path) -> list[Finding]:
+def write_access_findings(script: Path) -> list[Finding]:
     """Return a finding for the script and for each parent directory that another user can modify.
 
     A user who can edit or replace the script can run code with the agent's privileges.

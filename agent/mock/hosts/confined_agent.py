@@ -19,6 +19,7 @@ from agent.fencing.watchdog import Watchdog
 from agent.health.space.gauge import BORROWED_DEVICES
 from agent.runtime.platform import Platform
 from agent.system.demo_files import POWER_SWITCH
+from recovery_kits.linux import script_checks
 
 
 def confined_platform(directory: Path, boot_id: str) -> Platform:
@@ -38,6 +39,9 @@ def confined_platform(directory: Path, boot_id: str) -> Platform:
 def main(directory: Path, boot_id: str) -> int:
     """Run the agent of the node that `directory` is named after, and return its exit code."""
     os.environ.setdefault(BORROWED_DEVICES, "")  # A full disk of the host is no part of the demo.
+    # Neither are the owners and modes of the host's files. In an ordinary user's namespace, even root's files
+    # belong to an unknown user, so no standby would be ready.
+    script_checks.write_access_findings = lambda script: []  # noqa: ARG005
     platform = confined_platform(directory, boot_id)
     config, node = directory / "cluster.toml", directory.name
     return run(config, node, directory / "state", directory / "run", platform=platform)

@@ -130,6 +130,7 @@ class Project:
         self.scripts = root / "scripts"
         self.directory.mkdir()
         self.scripts.mkdir()
+        self.scripts.chmod(0o775)  # A real node would not be ready, but a workstation often has this mode.
         self.config = self.directory / "cluster.toml"
         self.config.write_text(CONFIG.format(scripts=self.scripts))
         (self.directory / "client.py").write_text(CLIENT)
