@@ -28,7 +28,7 @@ from agent.mock.hosts.machine import (
     last_lines,
 )
 from agent.mock.hosts.network import Device, Network
-from agent.mock.hosts.sandbox import DIRECTORY, SHARED, Host, Vpc, find_installation
+from agent.mock.hosts.sandbox import DIRECTORY, SHARED, Host, Vpc, find_installation, find_search_path
 from agent.system.demo_files import LOG_FILE, POWER_SWITCH
 from agent.system.processes.programs import PYTHON_MODULE
 
@@ -195,7 +195,7 @@ def running_cluster(config: Config, account: Account) -> Iterator[MockCluster]:
     """Start the cluster of a configuration, and end all its processes when the block is left."""
     programs = list(stand_ins.find_programs(config))
     directories = [path.parent for program in programs for path in (program, program.resolve())]
-    vpc = Vpc([Path.cwd(), *directories, *find_installation()])
+    vpc = Vpc([Path.cwd(), *directories, *find_installation(), *find_search_path()])
     with ExitStack() as stack:
         stack.callback(vpc.power_off)
         try:

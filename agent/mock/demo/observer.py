@@ -84,7 +84,10 @@ class Observer:
 
     def wait(self, find_obstacle: Callable[[], str]) -> None:
         """Poll until `find_obstacle` returns "". Raise StepFailedError with its text if the cluster idles."""
-        idle_s = IDLE_TIMEOUT_S + 3 * self._cluster.config.cluster.heartbeat.dead_after_ms / 1_000
+        cluster = self._cluster.config.cluster
+        idle_s = IDLE_TIMEOUT_S + 3 * cluster.heartbeat.dead_after_ms / 1_000
+        if self.victim is not None and cluster.arbiter:
+            idle_s += cluster.alone_ms / 1_000  # The victim may hold the arbiter's extended lease.
         began = active_at = time.monotonic()
         while True:
             self.poll()

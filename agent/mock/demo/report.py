@@ -30,7 +30,7 @@ class Outage(msgspec.Struct, frozen=True, kw_only=True):
 
     hierarchy: str
     seconds: float
-    # The address and port, if any, that the client has probed. None if the agents' status was used.
+    # The address and port that the client has probed. None if the agents' status was used.
     address: str | None
 
 

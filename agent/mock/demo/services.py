@@ -57,7 +57,7 @@ def find_listeners(node: Node, hierarchy: Hierarchy) -> list[TcpListener]:
     """Return the listening sockets of the applications of a hierarchy's scripts, lowest port first."""
     pids = [pid for tag in list_scripts(hierarchy) for pid in find_processes(node, tag)]
     inodes = socket_inodes(pids)
-    listeners = tcp_listeners(pids[0]) if pids else []
+    listeners = tcp_listeners(node.host.everything()[0]) if pids else []
     return sorted((item for item in listeners if item.inode in inodes), key=lambda item: item.port)
 
 
@@ -76,9 +76,14 @@ class Probe:
     """The client's connections to a virtual address. The port 0 tests only that a node has the address."""
 
     def __init__(self, cluster: MockCluster, address: str, port: int) -> None:
+        self.port = port
         self.target = f"{address}:{port}" if port else address
         argv = (*PYTHON_MODULE, "agent.mock.hosts.probe", address, str(port))
         self._process: Process = cluster.client.spawn(*argv, log=f"probe-{self.target}.log")
+
+    def stop(self) -> None:
+        """End the client's process."""
+        self._process.stop()
 
     def _read_successes(self, since: float) -> list[float]:
         lines = self._process.log.read_text().split("\n")[:-1]  # The last line is incomplete.

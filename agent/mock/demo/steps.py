@@ -26,9 +26,7 @@ from agent.mock.hosts.machine import last_lines, send_signal
 from agent.system.processes import procfs
 
 TEST_TIMEOUT_S = 600.0
-_REFUSAL_TIMEOUT_S = (
-    10.0  # An agent may refuse a command for this long, for example until it has checked a peer.
-)
+_REFUSAL_TIMEOUT_S = 10.0  # An agent may refuse a command for this long, such as until it has checked a peer.
 _GRACE_S = 5.0  # The time for a process to exit, or for an agent to react to a check that is due.
 
 
@@ -86,7 +84,7 @@ class Steps:
                 step.test_passed = False
                 self._run_test(self._test, step.kind)
                 step.test_passed = True
-            self._restore_redundancy()
+            self._restore_redundancy(expects_failure=step.kind == "kill")
         except _NotApplicableError as reason:
             step.result = "skipped"
             step.problem = str(reason)
@@ -112,13 +110,14 @@ class Steps:
                 api = self._cluster.nodes[hierarchy.nodes[0]].api
                 self._request(f"start {hierarchy.name}", partial(api.bring_in_service, hierarchy.name))
             self._observer.wait(partial(self._observer.find_obstacle, hierarchy))
-            self._start_probe(hierarchy)
+            self._update_probe(hierarchy, *self._observer.find_runners(hierarchy))
         self._wait_for_service()
 
-    def _start_probe(self, hierarchy: Hierarchy) -> None:
-        (owner,) = self._observer.find_runners(hierarchy)
+    def _update_probe(self, hierarchy: Hierarchy, owner: str) -> None:
+        """Start the client of a hierarchy, or give it the port of an application that has listened late."""
+        probe = self._probes.get(hierarchy.name)
         address = services.find_address(self._cluster.config, hierarchy, owner)
-        if address is None:
+        if address is None or (probe and probe.port):
             return
         listeners = services.find_listeners(self._cluster.nodes[owner], hierarchy)
         ports = [listener.port for listener in listeners if services.accepts(listener, address)]
@@ -128,6 +127,10 @@ class Steps:
                 f"clients cannot reach {hierarchy.name} at {address}: on {owner}, it listens only on {found}",
                 f"Make the application listen on {address} or on all addresses.",
             )
+        if probe and not ports:
+            return
+        if probe:
+            probe.stop()
         self._probes[hierarchy.name] = services.Probe(self._cluster, address, ports[0] if ports else 0)
 
     def _switch_over(self, hierarchy: Hierarchy) -> None:
@@ -219,14 +222,16 @@ class Steps:
         observer.wait(lambda: "; ".join(filter(None, map(find_obstacle, expected))))
         for hierarchy in expected:
             if began is not None and hierarchy in moving:
-                probe = self._probes.get(hierarchy.name)
-                seconds = probe.measure_outage(began) if probe else in_service_at[hierarchy.name] - began
-                address = probe.target if probe else None
+                # An address can respond while its application is down, so only a port measures an outage.
+                if (probe := self._probes.get(hierarchy.name)) and probe.port:
+                    seconds, address = probe.measure_outage(began), probe.target
+                else:
+                    seconds, address = in_service_at[hierarchy.name] - began, None
                 self._outages.append(
                     Outage(hierarchy=hierarchy.name, seconds=round(seconds, 2), address=address)
                 )
 
-    def _restore_redundancy(self) -> None:
+    def _restore_redundancy(self, *, expects_failure: bool) -> None:
         """Bring back the node that was cut off, clear the recorded failures, and wait for the standbys."""
         self._cluster.network.heal()
         for node in self._cluster.nodes.values():
@@ -235,20 +240,30 @@ class Steps:
         for name, views in self._observer.views.items():
             for view in views.values():
                 if name in view.nodes and (tag := view.nodes[name].failed):
+                    if not expects_failure and name != self._observer.victim:
+                        raise StepFailedError(
+                            f"{tag} has failed on {name}, although the demo did not break it"
+                        )
                     self._request(
                         f"clear the failure of {tag}", partial(self._cluster.nodes[name].api.recover, tag)
                     )
         self._observer.wait(self._find_unprepared_node)
+        for hierarchy in self._hierarchies:
+            self._update_probe(hierarchy, self._owners[hierarchy.name])
         self._wait_for_service()
         self._observer.victim = None
 
     def _find_unprepared_node(self) -> str:
         """Return why some node could not take over a hierarchy, or "" if all could."""
         views = self._observer.views
+        dead_after_ms = self._cluster.config.cluster.heartbeat.dead_after_ms
         for reporter in self._cluster.nodes:
             if reporter not in views:
                 return f"the agent of {reporter} does not respond"
             for view in views[reporter].values():
+                # A cut during the extended lease would measure the aftermath of the previous step.
+                if view.authority and (view.authority.left_ms or 0) > dead_after_ms:
+                    return f"{reporter} still depends on the arbiter to run {view.name}"
                 for name, node in view.nodes.items():
                     if not node.eligible or node.lacks_quorum or node.phase in {"probing", "unknown"}:
                         reason = node.why_not or node.lacks_quorum or node.phase

@@ -18,6 +18,7 @@ import site
 import sys
 import tempfile
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import IO
 
@@ -65,6 +66,12 @@ def find_installation() -> list[Path]:
     """Return the directories from which this installation's Python runs and imports."""
     places = (sys.prefix, sys.base_prefix, *sys.path, str(Path(agent.__file__).parents[1]))
     return [Path(place).absolute() for place in places if place]
+
+
+def find_search_path() -> list[Path]:
+    """Return the directories of the user's PATH, or the virtual environments to which they belong."""
+    directories = [Path(entry) for entry in os.get_exec_path() if entry.startswith("/")]
+    return [path.parent if os.access(path.parent / "pyvenv.cfg", os.F_OK) else path for path in directories]
 
 
 class _Sandbox(BaseMachine):
@@ -153,6 +160,12 @@ class Host(_Sandbox):
             f'[ $# != 0 ] || set -- sh\nexec {shlex.join([*self.shell_argv(), *clean])} TERM="$TERM" "$@"\n'
         )
         (self.logs / ENTER_SCRIPT).write_text(script)
+
+    def power_off(self) -> None:
+        """Cut the power, and delete the script `enter`, because another process may get the PID in it."""
+        with suppress(OSError):  # The script, or the whole VPC, may be gone already.
+            (self.logs / ENTER_SCRIPT).unlink()
+        super().power_off()
 
     def _prepare_boot(self) -> list[str]:
         own: dict[Path, Mount] = {Path("/tmp"): TMPFS, **self._files}  # noqa: S108

@@ -31,11 +31,17 @@ def summarize(report: dict[str, Any]) -> list[tuple[str, str]]:
     return [(step["kind"], step["result"]) for step in report["steps"]]
 
 
+def explain(report: dict[str, Any]) -> str:
+    """Return the problem of the last step, with its details."""
+    step = report["steps"][-1]
+    return "\n".join([step["problem"], *step["details"]])
+
+
 @pytest.mark.slow
 def test_correct_file_passes_every_step_and_keeps_its_data(project: Project) -> None:
     report = project.run(*TEST_OPTION)
     kinds = ["start", "switchover", "kill", "power-cut", "network-cut"]
-    assert summarize(report) == [(kind, "passed") for kind in kinds], report
+    assert summarize(report) == [(kind, "passed") for kind in kinds], explain(report)
     owners = [step["owners"]["orders"] for step in report["steps"]]
     assert owners == ["app-01", "app-02", "app-02", "app-01", "app-02"]
     for step, owner in zip(report["steps"], owners, strict=True):
@@ -112,9 +118,8 @@ def test_mistake_that_the_offline_check_accepts_fails_with_its_cause(
     options = mistake(project)
     subprocess.run([*KAGE, "check", "--offline", str(project.config)], check=True, capture_output=True)
     report = project.run(*options)
-    assert summarize(report)[-1] == (kind, "failed"), report
-    step = report["steps"][-1]
-    message = "\n".join([step["problem"], *step["details"]])
+    assert summarize(report)[-1] == (kind, "failed"), explain(report)
+    message = explain(report)
     assert [text for text in texts if text not in message] == [], message
 
 
@@ -160,5 +165,5 @@ def test_scripts_cannot_harm_the_host_and_kill_9_leaves_nothing(project: Project
 def test_example_passes_unedited(config: Path) -> None:
     install = f"mount -t tmpfs -o mode=755 tmpfs /opt; cp -r {config.parent} /opt/kagemusha"
     report = run_demo(config, setup=install if (config.parent / "scripts").exists() else "")
-    assert report["passed"], report
+    assert report["passed"], explain(report)
     assert summarize(report)[-2:] == [("power-cut", "passed"), ("network-cut", "passed")]
