@@ -23,6 +23,7 @@ mount_point = "/srv/data"
 type = "ext4"
 fsck = true
 holders_grace = "200ms"
+depends_on = ["other"]  # If the script stopped first, it might release a holder.
 [hierarchy.shop.resource.app]
 kit = "systemd"
 unit = "app.service"
