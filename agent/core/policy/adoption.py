@@ -12,9 +12,13 @@ from agent.core.state import Activity, Goal
 
 
 def is_assumed_running(machine: HierarchyMachine, spec: Resource) -> bool:
-    """Return whether to assume that a resource without a quick check runs, because other resources do."""
-    is_unknown = machine.state.resources[spec.tag].activity is Activity.UNKNOWN
-    return is_unknown and not spec.is_detectable and machine.some_active
+    """Return whether to assume that a resource without a quick check runs, because other resources do.
+
+    An agent must have been responsible for it since the boot, because a route or a link is active anyway.
+    """
+    record = machine.state.resources[spec.tag]
+    may_run = record.activity is Activity.UNKNOWN and record.started is not False
+    return may_run and not spec.is_detectable and machine.some_active
 
 
 def needs_no_start(machine: HierarchyMachine) -> bool:

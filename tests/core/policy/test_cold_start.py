@@ -8,7 +8,8 @@ import pytest
 
 from agent.core.effects import Kind
 from agent.core.enums import Action, Outcome, Quorum
-from agent.core.ids import NodeId
+from agent.core.ids import NodeId, Tag
+from agent.core.model import Resource
 from tests.core.reference import (
     CHAIN,
     ENI_0,
@@ -25,6 +26,9 @@ from tests.core.reference import (
 )
 from tests.simulated.script import FAILS, HANGS, ScriptedResult
 from tests.simulated.world import World
+
+LINK = Resource(tag=Tag("link"), kit="link")
+UNCHECKED = Resource(tag=Tag("app"), kit="generic", check_interval_ms=0)
 
 GRACE_MS = 30_000
 
@@ -114,6 +118,24 @@ def test_resources_found_running_are_adopted_where_they_run() -> None:
     assert world.in_service(GROUPWARE) == [B]
     assert {start.action for _, _, start in world.actions} == {Action.CHECK}
     assert any(notice.kind is Kind.ADOPTED for _, _, notice in world.notices)
+
+
+@pytest.mark.parametrize("is_restart", [False, True])
+def test_resource_without_check_is_assumed_to_run_only_after_an_agent_restart(is_restart: bool) -> None:
+    world = World(cluster(groupware(resources=(LINK, UNCHECKED))))
+    world.machines[A].occupied.add(LINK.tag)
+    world.machines[A].working.add(LINK.tag)
+    if is_restart:
+        world.start()
+        world.run(5_000)
+        world.crash(A)
+    world.script.once(A, UNCHECKED.tag, Action.CHECK, ScriptedResult(Outcome.UNKNOWN))
+    seen = len(world.actions)
+    world.start(*([A] if is_restart else []))
+    world.run(20_000)
+    restored = [start.tag for _, _, start in world.actions[seen:] if start.action is Action.RESTORE]
+    assert restored == ([] if is_restart else [UNCHECKED.tag])
+    assert world.in_service(GROUPWARE) == [A]
 
 
 def test_partly_running_hierarchy_is_completed_on_same_node() -> None:
