@@ -68,6 +68,7 @@ nav:
       - Unprotect a service or remove the cluster: docs/how-to/unprotect.md
   - Tutorials:
       - Try the demo: docs/tutorials/demo.md
+      - Fail over your own file: docs/tutorials/own-file.md
       - Protect a whole application: docs/tutorials/application.md
       - Write a hierarchy by hand: docs/tutorials/by-hand.md
       - Build a hierarchy in the console: docs/tutorials/console.md

@@ -19,7 +19,7 @@ TIMEOUT_S = 600.0
 KAGE = (sys.executable, "-m", "agent.cli.main")
 # A user namespace may mount /proc only if its mount namespace has an instance without covered files, and
 # `reset_guard` has covered some. The instance that this script adds lies below a tmpfs, where no path leads.
-_ALLOW_PROC = """
+ALLOW_PROC = """
 mount -t tmpfs tmpfs /media
 mkdir /media/proc
 mount -t proc proc /media/proc
@@ -147,10 +147,10 @@ class Project:
 
 
 @contextmanager
-def start_demo(config: Path, *options: str, setup: str = "") -> Iterator[subprocess.Popen[str]]:
-    """Start `kage demo FILE --json` in the file's directory, after `setup` has changed its private mounts."""
+def start_demo(config: Path, *options: str) -> Iterator[subprocess.Popen[str]]:
+    """Start `kage demo FILE --json` in the file's directory."""
     reset_guard.require_safe_settings(["the demo's power switch"], None)
-    script = f'{_ALLOW_PROC}{setup}\nexec "$@"'
+    script = f'{ALLOW_PROC}exec "$@"'
     argv = ("unshare", "--mount", "sh", "-ec", script, "sh", *KAGE, "demo", config.name, "--json", *options)
     environment = {**os.environ, "AWS_SECRET_ACCESS_KEY": "dummy-secret-of-the-test"}
     with subprocess.Popen(
@@ -162,9 +162,9 @@ def start_demo(config: Path, *options: str, setup: str = "") -> Iterator[subproc
             demo.kill()
 
 
-def run_demo(config: Path, *options: str, setup: str = "") -> dict[str, Any]:
+def run_demo(config: Path, *options: str) -> dict[str, Any]:
     """Run the demo to its end, check that the exit code agrees with the report, and return the report."""
-    with start_demo(config, *options, setup=setup) as demo:
+    with start_demo(config, *options) as demo:
         report: dict[str, Any] = json.loads(demo.communicate(timeout=TIMEOUT_S)[0])
     assert demo.returncode == (0 if report["passed"] else 1)
     return report

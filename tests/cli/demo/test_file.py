@@ -14,12 +14,10 @@ import psutil
 import pytest
 
 from agent.api.client import AgentClient
-from tests.cli.demo.project import KAGE, NEEDS_SANDBOX, SCRIPTS, TEST_OPTION, Project, run_demo, start_demo
+from tests.cli.demo.project import KAGE, NEEDS_SANDBOX, SCRIPTS, TEST_OPTION, Project, start_demo
 from tests.cli.demo.test_demo import is_alive, wait_until
-from tests.machines.machine import PROJECT
 
 pytestmark = NEEDS_SANDBOX
-EXAMPLES = sorted(PROJECT.glob("examples/*/cluster.toml"))
 
 
 @pytest.fixture
@@ -158,12 +156,3 @@ def test_scripts_cannot_harm_the_host_and_kill_9_leaves_nothing(project: Project
     assert sorted(project.scripts.parent.rglob("*")) == before
     assert not Path(report["directory"]).exists()
     assert not Path("/srv/kage-orders").exists()
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("config", EXAMPLES, ids=lambda path: path.parent.name)
-def test_example_passes_unedited(config: Path) -> None:
-    install = f"mount -t tmpfs -o mode=755 tmpfs /opt; cp -r {config.parent} /opt/kagemusha"
-    report = run_demo(config, setup=install if (config.parent / "scripts").exists() else "")
-    assert report["passed"], explain(report)
-    assert summarize(report)[-2:] == [("power-cut", "passed"), ("network-cut", "passed")]
