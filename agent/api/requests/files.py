@@ -54,13 +54,21 @@ class FileRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     `overwrite` is a `copy` that also discards a change that was made on an owner, and `copy-back` copies the
     standby's file to the owner. `test` takes `paths` instead, and finds out whether the owner's versions of
-    those files would work on the standby.
+    those files would work on the standby. `list` takes neither, and returns all that the standby needs.
     """
 
-    action: Literal["compare", "test", "read", "copy", "overwrite", "copy-back"]
+    action: Literal["compare", "list", "test", "read", "copy", "overwrite", "copy-back"]
     hierarchy: str
     difference: Difference | None = None
     paths: list[str] | msgspec.UnsetType = msgspec.UNSET
+
+
+class Requirement(msgspec.Struct, frozen=True):
+    """An entry of the list of what a standby needs."""
+
+    item: str  # a path, or a kind and a name such as "port 80"
+    rule: str  # the test on the standby
+    reason: str
 
 
 class FileReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -77,6 +85,7 @@ class FileReport(msgspec.Struct, frozen=True, kw_only=True):
     # The differing certificates that the readiness check accepts.
     own_certificates: list[str] | msgspec.UnsetType = msgspec.UNSET
     obstacle: str | msgspec.UnsetType = msgspec.UNSET  # why the tested files would not work, and the remedy
+    requirements: list[Requirement] | msgspec.UnsetType = msgspec.UNSET
 
 
 class Survey(msgspec.Struct, frozen=True, kw_only=True):

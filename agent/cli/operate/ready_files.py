@@ -11,6 +11,7 @@ from agent.api.client import AgentClient
 from agent.api.lookup import require_hierarchy
 from agent.api.reports import HierarchyView
 from agent.api.requests.files import FileReport, FileRequest, copy_rank
+from agent.cli.show.needs import show_needs
 from agent.cli.show.ready import await_ready, show_ready
 from agent.i18n import in_english
 from agent.readiness.comparison.directions import describe_cause, describe_commands
@@ -29,7 +30,7 @@ def run_ready(options: Namespace) -> int:
     if options.source and options.copy is None:
         print_error("--from needs --copy", "use `kage ready NAME --copy FILE --from NODE`")
         return exits.USAGE
-    if not (options.diff or options.accept or options.copy is not None):
+    if not (options.list or options.diff or options.accept or options.copy is not None):
         return await_ready(options) if options.wait or options.wait_in_sync else show_ready(options)
     client = AgentClient(options.socket)
     status = client.status()
@@ -37,6 +38,8 @@ def run_ready(options: Namespace) -> int:
         print_error("name the hierarchy, as in `kage ready NAME --diff`", "`kage status` lists them")
         return exits.USAGE
     hierarchy = require_hierarchy(status, options.name or status.hierarchies[0].name)
+    if options.list:
+        return show_needs(options, client, hierarchy)
     if options.accept:
         return _accept(options, client, hierarchy)
     return (_show if options.diff else _copy)(options, client, hierarchy)

@@ -123,6 +123,9 @@ def _ready(commands: CommandGroup) -> None:
     )
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument(
+        "--list", action="store_true", help="list what a standby needs, how each item is tested, and why"
+    )
+    mode.add_argument(
         "--diff",
         action="store_true",
         help="show how the standbys' configuration files differ from the owner's",

@@ -15,6 +15,7 @@ from pathlib import Path
 from msgspec import structs
 
 from agent.api.reports.readiness_checks import CheckId
+from agent.api.requests.files import Requirement
 from agent.comm.rpc import PeerRpc, PeerUnavailableError
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.node import Node
@@ -32,6 +33,7 @@ from agent.readiness.essentials.faults import (
 )
 from agent.readiness.essentials.need_list import Subject
 from agent.readiness.essentials.observations import extend_observation
+from agent.readiness.essentials.overview import describe_needs
 from agent.readiness.essentials.owner import (
     GET_CODE,
     GET_ESSENTIALS,
@@ -101,6 +103,13 @@ class EssentialsCheck:
                 return [*found, *await self._check_accounts(owner, essentials, needs), *of_code]
         except (PeerUnavailableError, *QUERY_ERRORS) as error:
             return [("", doubt(f"cannot check what the application needs on {owner}: {error}"))]
+
+    async def describe(self, owner: NodeId, name: HierarchyId, needs: OwnerNeeds) -> list[Requirement]:
+        """Return all that this standby needs. May raise PeerUnavailableError or `QUERY_ERRORS`."""
+        self._needs.record_declared(name, needs)
+        essentials = await self._fetch(owner, name, is_fresh=True)
+        subject, _ = await self._gather(owner, name, essentials, needs)
+        return await self._host.disk.run(partial(describe_needs, subject, needs, essentials))
 
     async def find_differing_code(self, owner: NodeId, name: HierarchyId) -> list[str]:
         """Return the unpackaged code that differs. May raise PeerUnavailableError or `QUERY_ERRORS`."""

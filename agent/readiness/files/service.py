@@ -94,7 +94,7 @@ class ConfigFiles:
 
     async def submit(self, node: NodeId, request: FileRequest) -> FileReport:
         """Have the standby `node` execute a request."""
-        if request.action == "test" and self._context.protocol_version < COPY_TEST_VERSION:
+        if request.action in {"test", "list"} and self._context.protocol_version < COPY_TEST_VERSION:
             return FileReport(error="a node runs an earlier release")
         if node == self._context.me:
             return await self._handle_request(request)
@@ -129,6 +129,8 @@ class ConfigFiles:
             async with asyncio.timeout(TIMEOUT_S - 1):
                 if request.action == "compare":
                     return await self._compare(name)
+                if request.action == "list":
+                    return await self._list(name)
                 if request.action == "test":
                     return await self._test(name, request.paths or [])
                 if request.difference is None:
@@ -208,6 +210,11 @@ class ConfigFiles:
         if basis != current or difference not in differences:
             raise ValueError(_CHANGED)
         return current[0]
+
+    async def _list(self, name: HierarchyId) -> FileReport:
+        owner, _ = self._basis(name)
+        needs = await self._context.rpc.call(owner, GET_NEEDS, name)
+        return FileReport(requirements=await self._files.essentials.describe(owner, name, needs))
 
     async def _test(self, name: HierarchyId, paths: list[str]) -> FileReport:
         owner, _ = self._basis(name)
