@@ -54,6 +54,7 @@ def demo_file(options: Namespace) -> int:
     if not config.cluster.hierarchies:
         raise MockError(f"{options.file} has no hierarchy to fail over", "add a [hierarchy.NAME] table")
     guards.require_no_cluster_node(config)
+    guards.require_scripts(config)
     require_extra()
     guards.require_programs()
     account = plan_account(config, options.policy)

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 from agent.config.model import Config
+from agent.mock.demo.stand_ins import SCRIPT_KIT
 from agent.mock.errors import MockError
 from agent.system import paths
 from agent.system.package_hints import install_hint
 from agent.system.processes.programs import find_program
+from recovery_kits.linux.script_checks import script_findings, write_access_findings
 
 _PROGRAMS = ("bwrap", "nsenter", "setpriv", "setsid", "mount", "ip", "nft")
 
@@ -29,6 +32,17 @@ def require_no_cluster_node(config: Config) -> None:
         except PermissionError as error:
             raise MockError(f"this host may have {sign}: {path} cannot be examined", remedy) from error
         raise MockError(f"this host has {sign} ({path}), so it may be a node of a real cluster", remedy)
+
+
+def require_scripts(config: Config) -> None:
+    """Raise MockError if a script cannot run. Other users may have write access, as in a checkout."""
+    setups = (setup for setup in config.resources.values() if setup.kit == SCRIPT_KIT)
+    scripts = {path for setup in setups for values in setup.parameters.values() for path in values.scripts()}
+    for script in sorted(scripts):
+        tolerated = write_access_findings(script) if os.path.isfile(script) else []  # noqa: PTH113
+        for finding in script_findings(script):
+            if finding not in tolerated:
+                raise MockError(finding.problem, finding.remedy)
 
 
 def require_programs() -> None:

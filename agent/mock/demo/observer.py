@@ -17,6 +17,7 @@ from agent.decoding import decode_json
 from agent.health.verdict import verdict_sentence
 from agent.mock.demo import services, stand_ins
 from agent.mock.demo.cluster import POLL_INTERVAL_S, MockCluster
+from agent.mock.demo.logs import read_log_tails
 from agent.mock.demo.report import RouteTarget
 
 IDLE_TIMEOUT_S = 20.0  # The time without a running action that a wait allows, on top of failure detection.
@@ -24,6 +25,8 @@ _MAX_WAIT_S = 3_600.0
 _MAX_EVENTS = 500
 _MAX_ALARMS = 8
 _ACTIONS = frozenset({"restore", "remove", "force-remove", "recover"})
+# Only the monitor of the account makes this call, and the output of `kage iam-policy` does not allow it.
+_OPTIONAL_CALL = "ec2:DescribeSecurityGroups"
 
 
 class StepFailedError(Exception):
@@ -155,15 +158,25 @@ class Observer:
         ]
 
     def collect_evidence(self) -> list[str]:
-        """Return the denied calls, the step's latest warnings and alarms, and the agents' verdicts."""
-        denied = [f"The IAM policy has denied {denial}." for denial in self._cluster.cloud.denied_calls()]
+        """Return the denied calls, the step's latest alarms, the agents' verdicts and the nodes' logs."""
+        denied = [
+            f"The IAM policy has denied {denial}."
+            for denial in self._cluster.cloud.denied_calls()
+            if denial.action != _OPTIONAL_CALL
+        ]
         events = sorted((event for event in self._events if event.severity != "info"), key=lambda e: e.time)
         alarms = [f"{event.node}: {event.text}" for event in events[-_MAX_ALARMS:]]
         views = next((views for name, views in self.views.items() if name != self.victim), {})
         verdicts = [
             verdict_sentence(view) for view in views.values() if view.verdict and view.verdict.tone != "ok"
         ]
-        return list(dict.fromkeys([*denied, *alarms, *verdicts]))
+        logs = [
+            f"{name}: {line}"
+            for name, node in self._cluster.nodes.items()
+            if node.host.on
+            for line in read_log_tails(node.host.path("/"))
+        ]
+        return list(dict.fromkeys([*denied, *alarms, *verdicts, *logs]))
 
     def read_stand_ins(self) -> list[str]:
         """Return the starts and stops of the stand-ins since the last call."""

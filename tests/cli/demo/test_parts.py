@@ -17,6 +17,7 @@ from agent.cli.demo.command import Summary, format_summary
 from agent.config.load import load
 from agent.config.model import SelfFence
 from agent.fencing.watchdog import WatchdogError
+from agent.mock.demo.logs import read_log_tails
 from agent.mock.hosts.confined_agent import confined_platform
 from recovery_kits.registry import kits
 
@@ -133,3 +134,13 @@ def test_make_demo_falls_back_only_without_namespaces(unshare: str, expected: st
     output = subprocess.check_output(["sh", OBSTACLE], env=environment, cwd="/", text=True, timeout=60)
     assert output.strip().endswith(expected)
     assert bool(output) == bool(expected)
+
+
+def test_log_tails_have_the_last_lines_of_regular_files_only(tmp_path: Path) -> None:
+    logs = tmp_path / "var/log/app"
+    assert read_log_tails(tmp_path) == []
+    logs.mkdir(parents=True)
+    (logs / "error.log").write_text("".join(f"line {number}\n" for number in range(1_000)))
+    (logs / "link.log").symlink_to(logs / "error.log")
+    os.mkfifo(logs / "pipe")
+    assert read_log_tails(tmp_path) == [f"/var/log/app/error.log: line {n}" for n in (997, 998, 999)]

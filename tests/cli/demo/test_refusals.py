@@ -45,6 +45,27 @@ def test_demo_without_bubblewrap_names_its_package(
     assert "bubblewrap" in error
 
 
+@pytest.mark.parametrize(
+    ("content", "mode", "text"),
+    [
+        (b"#!/bin/sh\n", 0o644, "quick_check is not executable"),
+        (b"#!/bin/sh\r\n", 0o755, "quick_check has DOS line endings"),
+        (None, 0, "quick_check: No such file or directory"),
+        (b"#!/bin/sh\n", 0o775, "without bwrap"),  # The script passes, so the next guard refuses.
+    ],
+)
+def test_demo_refuses_only_a_script_that_cannot_run(
+    project: Project, capsys: pytest.CaptureFixture[str], content: bytes | None, mode: int, text: str
+) -> None:
+    script = project.scripts / "quick_check"
+    script.unlink()
+    if content is not None:
+        script.write_bytes(content)
+        script.chmod(mode)
+    assert main(["demo", str(project.config)]) == 1
+    assert text in capsys.readouterr().err
+
+
 def test_demo_reports_a_typo_with_its_line(project: Project, capsys: pytest.CaptureFixture[str]) -> None:
     lines = project.config.read_text().replace("quick_check =", "quick_chek =").splitlines()
     project.config.write_text("\n".join(lines))
