@@ -34,8 +34,9 @@ ROOT = Path("/")
 _SHARED = re.compile(r"/(srv|opt|mnt|home|root|usr(/local)?|var(/(lib|spool|www|opt|local))?)?")
 _FOR_STATE = re.compile(r"/var/(lib|spool|mail)/")
 # The files in /etc are compared as settings. Of a container engine's store, only the volumes count.
+# Squid, Varnish and nginx keep only caches and temporary files in their directories.
 _FOREIGN = re.compile(
-    r"/(etc|boot|snap|var/backups|var/lib/(sss|containerd))/"
+    r"/(etc|boot|snap|var/backups|var/lib/(sss|containerd|varnish|nginx)|var/spool/squid)/"
     r"|(/var/lib/docker|.*/containers)/(?!(storage/)?volumes/[^/]+/_data/)"
 )
 _UNSEARCHED = ("/home", "/root", "/usr")
@@ -140,6 +141,7 @@ class HostFiles:
         candidates = [path for path in own if _is_content(path, own[path]) and not _is_setting(path)]
         code_times = [status.st_mtime for path, status in own.items() if _is_deployed(path, status)]
         if _is_for_state(place.path) and (place.is_own or writer.uids is not None):
+            candidates += [path for path in own if _is_saved_text(path, own[path], writer)]
             yield from (self._locate(path, place.path) for path in candidates[:1])
             return
         # Elsewhere, an operator may have deployed the files. That is likely if their owner also owns code.
@@ -216,6 +218,13 @@ def _is_content(path: Path, status: os.stat_result) -> bool:
 
 def _is_setting(path: Path) -> bool:
     return is_named_like_settings(str(path)) or bool(_CREDENTIAL.fullmatch(path.name))
+
+
+def _is_saved_text(path: Path, status: os.stat_result, writer: Writer) -> bool:
+    """Return whether a file is named like a setting or a page, but the running application has written it."""
+    is_written = writer.uids is not None and 0 < writer.started_at <= status.st_mtime
+    is_text = stat.S_ISREG(status.st_mode) and (is_named_like_settings(str(path)) or is_page(path.name))
+    return is_written and is_text and not (is_transient(str(path)) or find_archive(path))
 
 
 def _is_beside_work(path: Path, place: Place) -> bool:

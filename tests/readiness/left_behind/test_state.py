@@ -74,6 +74,7 @@ def test_word_inside_another_name_does_not_make_data_transient(path: str) -> Non
             [],
         ),
         ("etc/redis", ["state"], USER, []),
+        ("var/spool/squid", ["00/00/00000001"], USER, []),
         ("var/lib", ["other/values"], ROOT_USER, []),
         ("srv/share", ["letter.odt"], USER, ["srv/share"]),
         ("srv/share", ["letter.odt"], ROOT_USER, []),
@@ -100,6 +101,14 @@ def test_file_beside_code_is_state_if_it_alone_has_changed_since_the_start(root:
     assert find(root, "opt/app", ROOT_USER, is_working_directory=True) == ["opt/app/values"]
     write(root, "opt/app/app.py", changed_at=STARTED_AT + 2)
     assert find(root, "opt/app", ROOT_USER, is_working_directory=True) == []
+
+
+@pytest.mark.parametrize("name", ["state.yaml", "pages/Main.html"])
+def test_setting_or_page_is_state_once_the_application_has_written_it(root: Path, name: str) -> None:
+    write(root / "var/lib/app", name, changed_at=STARTED_AT - 1)
+    assert find(root, "var/lib/app") == []
+    write(root / "var/lib/app", name, changed_at=STARTED_AT + 1)
+    assert find(root, "var/lib/app") == ["var/lib/app"]
 
 
 def test_input_that_a_unit_of_root_only_names_is_no_state(root: Path) -> None:
