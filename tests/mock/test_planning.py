@@ -92,3 +92,10 @@ def test_subnets_are_disjoint_and_exclude_the_destination() -> None:
             assert host.ip not in (host.network[0], host.network[-1]), seed
             assert subnets.gateway(host).ip not in hosts, seed
     assert built > 120
+
+
+@pytest.mark.parametrize("nodes", [["a", "b"], ["b", "a"]])
+def test_route_first_leads_to_the_preferred_node_of_its_hierarchy(tmp_path: Path, nodes: list[str]) -> None:
+    account = plan(tmp_path, {"hierarchy.app.nodes": nodes})
+    interfaces = {instance.name: instance.interfaces[0].id for instance in account.instances}
+    assert account.route_tables[0].routes == {"10.1.0.10/32": interfaces[nodes[0]]}

@@ -150,7 +150,7 @@ def _route_tables(
 ) -> tuple[RouteTable, ...]:
     """Return the listed tables, and one table for each search. The first table has the subnet `first`.
 
-    Each route leads to the first node that can run its resource.
+    Each route leads to the preferred node of its hierarchy, which therefore becomes the first owner.
     """
     listed = {table for route in _parameters(config, "route") for table in route.route_tables}
     unlisted = [table for table in policy.route_tables if table not in listed]
@@ -158,10 +158,15 @@ def _route_tables(
     searches: dict[str | None, str] = {}
     tags: dict[str, dict[str, str]] = {}
     routes: dict[str, dict[str, str]] = {}
-    for setup in config.resources.values():
-        if setup.kit != "route":
-            continue
-        for node, route in setup.parameters.items():
+    setups = [
+        (config.resources[resource.tag], hierarchy.nodes)
+        for hierarchy in config.cluster.hierarchies
+        for resource in hierarchy.resources
+        if resource.kit == "route"
+    ]
+    for setup, nodes in setups:
+        for node in nodes:
+            route: RouteParameters = setup.parameters[node]
             search = route.route_tables_by
             if search and search not in searches:
                 searches[search] = unlisted.pop(0) if unlisted else _make_id("rtb", search)
