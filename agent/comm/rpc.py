@@ -9,6 +9,7 @@ Invariants:
   a size bound per peer.
 - At most `MAX_CONCURRENT_REQUESTS` requests of one peer are handled at a time. The others are dropped, so a
   caller queues its calls of one method instead of waiting for their retransmissions.
+- A reply that exceeds one message arrives in parts, within the same timeout.
 - An undecodable request or a failing handler affects only that request.
 """
 
@@ -26,6 +27,7 @@ from typing import Generic, NamedTuple, TypeVar
 import msgspec
 
 from agent.comm.comm import Comm
+from agent.comm.reply_parts import PART_BYTES, LongReplies, parse_reference
 from agent.core.ids import NodeId
 from agent.core.messages import RpcMessage, RpcRequest, RpcResponse
 from agent.decoding import decode_json
@@ -38,6 +40,7 @@ RETRANSMIT_S = 4.0  # The longest interval between two transmissions of a reques
 MIN_RETAINED_REPLIES = 8  # Retained even after their deadline, because a retransmission may be delayed.
 MAX_RETAINED_REPLIES = 1_024
 MAX_RETAINED_BYTES = 8 << 20
+MAX_INLINE_BYTES = 64 << 10  # A longer bulky reply is decoded in a worker thread.
 
 DECODE_ERRORS = (msgspec.MsgspecError, ValueError, zlib.error)
 
@@ -63,6 +66,7 @@ class Codec(Generic[T]):
 
     encode: Callable[[T], bytes]
     decode: Callable[[bytes], T]
+    is_bulky: bool = False  # A response may be so long that it is encoded in a worker thread.
 
 
 EMPTY = Codec[None](lambda _none: b"", lambda _body: None)
@@ -75,11 +79,12 @@ def json_of(type_: type[T]) -> Codec[T]:
     return Codec(msgspec.json.encode, lambda body: decode_json(body, type=type_))
 
 
-def compressed(codec: Codec[T], max_bytes: int) -> Codec[T]:
+def compressed(codec: Codec[T], max_bytes: int, *, is_bulky: bool = False) -> Codec[T]:
     """Add zlib compression to `codec`. Decoding expands at most `max_bytes`."""
     return Codec(
         lambda value: zlib.compress(codec.encode(value), level=1),
         lambda body: codec.decode(zlib.decompressobj().decompress(body, max_bytes)),
+        is_bulky,
     )
 
 
@@ -93,10 +98,14 @@ class Method(Generic[Request, Response]):
     timeout_s: float  # No caller waits longer, so the receiver retains its reply for this long.
 
 
+# The request is the key of a long reply, and an offset.
+REPLY_PART = Method("reply-part", json_of(tuple[str, int]), BYTES, 10.0)
+
+
 class _Handler(NamedTuple):
     """The handler of a registered RPC method, which takes an encoded request and returns an encoded reply."""
 
-    handle: Callable[[bytes], Awaitable[bytes | None]]  # Returns None for an undecodable request.
+    handle: Callable[[bytes], Awaitable[bytes | None]]  # Returns None if it has no reply.
     timeout_s: float
 
 
@@ -146,6 +155,8 @@ class PeerRpc:
             lambda: asyncio.Semaphore(MAX_CONCURRENT_CALLS)
         )
         self._tasks: asyncio.TaskGroup | None = None
+        self._long_replies = LongReplies()
+        self.register(REPLY_PART, self._long_replies.read_part)
 
     def register(
         self, method: Method[Request, Response], handler: Callable[[Request], Awaitable[Response]]
@@ -157,7 +168,12 @@ class PeerRpc:
                 request = method.request.decode(body)
             except DECODE_ERRORS:
                 return None
-            return method.response.encode(await handler(request))
+            response = await handler(request)
+            if method.response.is_bulky:
+                reply = await asyncio.to_thread(method.response.encode, response)
+            else:
+                reply = method.response.encode(response)
+            return self._long_replies.shorten(reply, method.timeout_s)
 
         self._handlers[method.topic] = _Handler(handle, method.timeout_s)
 
@@ -185,11 +201,30 @@ class PeerRpc:
         `timeout_s` can only shorten the method's timeout.
         """
         timeout_s = method.timeout_s if timeout_s is None else min(timeout_s, method.timeout_s)
+        deadline_s = time.monotonic() + timeout_s
         reply = await self._exchange(peer, method.topic, method.request.encode(request), timeout_s)
         try:
+            if reference := parse_reference(reply):
+                reply = await self._fetch_parts(peer, *reference, deadline_s=deadline_s)
+            if method.response.is_bulky and len(reply) > MAX_INLINE_BYTES:
+                return await asyncio.to_thread(method.response.decode, reply)
             return method.response.decode(reply)
         except DECODE_ERRORS as error:
             raise UnreadableReplyError(error) from None
+
+    async def _fetch_parts(self, peer: NodeId, key: str, size: int, *, deadline_s: float) -> bytes:
+        parts = [
+            await self._exchange(
+                peer,
+                REPLY_PART.topic,
+                REPLY_PART.request.encode((key, offset)),
+                deadline_s - time.monotonic(),
+            )
+            for offset in range(0, size, PART_BYTES)
+        ]
+        if sum(map(len, parts)) != size:
+            raise PeerUnavailableError("the node has discarded a part of its reply")
+        return b"".join(parts)
 
     async def call_all(
         self,

@@ -43,6 +43,7 @@ OLDEST_SUPPORTED_VERSION = 7  # the version of the previous release, the only ot
 OUTPUT_VERSION = 8  # the first version that keeps output out of its sentences (`agent.core.text.output`)
 DECLARED_FILES_VERSION = 8  # the first version that compares the files that units declare (`OwnerNeeds`)
 COPY_TEST_VERSION = 8  # the first version that tests a copy of files, and tells of an untested reload
+FILE_DIGESTS_VERSION = 8  # the first version that compares digests before it lists the compared files
 RENEWAL_VERSION = (
     8  # the first version that renews expiring maintenance (`policy.planned.maintenance_renewal`)
 )

@@ -20,7 +20,7 @@ from agent.runtime.context import ServiceContext
 from agent.system.blocking import DiskRunner
 
 INTERVAL_S, RECHECK_S = 600.0, 60.0  # The shorter interval applies while a certificate is reported.
-DISK_TIMEOUT_S = 10.0
+DISK_TIMEOUT_S = 60.0
 
 
 class CertificateMonitor:
@@ -84,6 +84,8 @@ def _candidates(
         named += [entry for entry in entries if entry.name != TREE]
         named += [entry.with_name("cert.pem") for entry in entries if entry.parent.parent == RENEWED_LINKS]
         with suppress(OSError):  # The readiness check reports a directory that cannot be listed.
+            if RENEWED_LINKS / TREE in config.uses.get(name, ()):
+                named += RENEWED_LINKS.glob("*/cert.pem")
             files = scope.expand(entry for entry in entries if entry.name == TREE)
             yield from ((path, Kind.CERTIFICATE_NOTE) for path in files if not Path(path).is_symlink())
     yield from ((str(path), Kind.CERTIFICATE_EXPIRING) for path in named)

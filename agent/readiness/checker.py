@@ -47,7 +47,7 @@ from agent.i18n import in_english
 from agent.readiness.application_files import ApplicationFiles
 from agent.readiness.comparison.fingerprint import days_left
 from agent.readiness.comparison.hazards import find_hazards
-from agent.readiness.comparison.needs import COMPARE, GET_NEEDS, Kits, OwnerNeeds, doubt
+from agent.readiness.comparison.needs import COMPARE, Kits, OwnerNeeds, doubt
 from agent.readiness.comparison.selinux import SELINUX
 from agent.readiness.findings import describe_with_remedy, sort_findings, to_shortfall
 from agent.readiness.known_shortfalls import KnownShortfalls
@@ -374,7 +374,7 @@ class Readiness:
         if owner is None:
             return [("", doubt("the hierarchy has no owner to compare this standby with"))], None
         try:
-            needs = await self._rpc.call(owner, GET_NEEDS, name)
+            needs = await self.needs.fetch(owner, name)
         except PeerUnavailableError as error:
             return [("", doubt(f"cannot compare this standby with {owner}: {error}"))], None
         kits = self._kits()

@@ -5,6 +5,7 @@ cache.
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -12,7 +13,8 @@ from typing import cast
 
 import pytest
 
-from agent.comm import rpc
+from agent.comm import reply_parts, rpc
+from agent.comm.channel import MAX_FRAME_BYTES
 from agent.comm.comm import Comm
 from agent.comm.rpc import (
     TEXT,
@@ -237,3 +239,28 @@ async def test_queued_calls_are_not_sent_to_a_peer_that_has_become_unreachable(
         wire.rpc_unavailable_reason = lambda _peer: "the node is unreachable"
         assert set(map(str, await burst)) == {"the node is unreachable"}
         assert wire.sent == rpc.MAX_CONCURRENT_CALLS
+
+
+@pytest.mark.parametrize("is_bulky", [False, True])
+@on_loop
+async def test_reply_that_exceeds_one_message_arrives_in_parts(is_bulky: bool) -> None:
+    body = random.Random(1).randbytes(3 * MAX_FRAME_BYTES + 1)
+    method = Method("long", rpc.EMPTY, replace(rpc.BYTES, is_bulky=is_bulky), 20.0)
+    async with connected_pair() as (_, caller, wire, server):
+        wire.should_drop = lambda message: len(message.body or b"") > MAX_FRAME_BYTES
+        server.register(method, lambda _: asyncio.sleep(0, body))
+        assert await caller.call(B, method, None) == body
+        assert not server._long_replies._bodies
+
+
+@on_loop
+async def test_long_reply_fails_if_the_peer_cannot_hold_all_of_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    method = Method("long", rpc.EMPTY, rpc.BYTES, 20.0)
+    async with connected_pair() as (wire, caller, _, server):
+        server.register(method, lambda _: asyncio.sleep(0, bytes(2 * MAX_FRAME_BYTES)))
+        wire.should_drop = lambda _: bool(server._long_replies._bodies.clear())
+        with pytest.raises(PeerUnavailableError, match="discarded a part"):
+            await caller.call(B, method, None)
+        monkeypatch.setattr(reply_parts, "MAX_HELD_BYTES", MAX_FRAME_BYTES)
+        with pytest.raises(PeerUnavailableError, match="could not handle"):
+            await caller.call(B, method, None)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from pathlib import Path
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
@@ -85,7 +85,7 @@ async def test_own_certificate_is_accepted_only_with_the_same_expiry(
         certificate(path, days)
         difference = Difference(str(path), on_owner, disk.read_content(path, Scope()).state)
         files = service.ConfigFiles(standby.context, standby.readiness.application_files)
-        files._context = Mock(rpc=Mock(call=AsyncMock(return_value=reply)))
+        monkeypatch.setattr(standby.readiness.needs, "fetch", AsyncMock(return_value=reply))
         assert await files._find_own_certificates(ME, name, [difference]) == [str(path)] * is_accepted
 
 

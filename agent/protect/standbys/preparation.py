@@ -26,6 +26,7 @@ from agent.protect.data.database import COPY_ATTEMPTS
 from agent.protect.inspection.application import Application
 from agent.protect.standbys import compared, following
 from agent.protect.standbys.settings_comparison import Comparison, Hold, SettingsComparer, Subject
+from agent.protect.standbys.size import require_comparable
 from agent.readiness.comparison.directions import describe_copy
 from agent.readiness.comparison.scope import Scope
 from agent.readiness.files import disk
@@ -78,6 +79,8 @@ class Preparation:
         cluster = self._cluster
         if not (self._units and self._standbys):
             return []
+        if self._application.units:
+            require_comparable(self._describe_subject(presumes=False))
         comparisons = self._compare(self.notes, presumes=True)
         self.is_compared = len(comparisons) == len(self._standbys)
         differing = {path for found in comparisons.values() for path in (*found.copies, *found.presumed)}

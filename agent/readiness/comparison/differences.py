@@ -47,6 +47,7 @@ from recovery_kits.contract import Finding, Part
 FOLLOW = "follow"  # the subject of the finding about settings that have not followed
 MAX_RELATED_FILES = 12  # the files that one remedy copies together
 MAX_NAMED_SPARES = 3
+MAX_JUDGED_FILES = 2_000  # the differing files in the compared directories that get a finding each
 _COPIED_KINDS = frozenset({"file", "listing"})
 # A listing has several files, and the first cause that one of them has determines the finding.
 _CHECKS_BY_CHANGE = {
@@ -182,8 +183,8 @@ class DifferenceFinder:
         roots = tuple(f"{entry.parent}/" for entry in self._needs.trees(name))
         differing = [
             path
-            for path in sorted({*ours, *theirs} - covered)
-            if ours.get(path) != theirs.get(path) and (path in theirs or path.startswith(roots))
+            for path in sorted({path for path, _ in ours.items() ^ theirs.items()} - covered)
+            if path in theirs or path.startswith(roots)
         ]
         sides = ((ours, own_copies), (theirs, their_copies))
         spares = {
@@ -192,10 +193,15 @@ class DifferenceFinder:
             if all(path in copies.spares for files, copies in sides if path in files)
         }
         notes = [_describe_spares(sorted(spares), owner)] if spares else []
+        # A difference outside /etc has the graver effects.
+        judged = sorted(
+            (path for path in differing if path not in spares), key=lambda path: path[:5] == "/etc/"
+        )
+        if len(judged) > MAX_JUDGED_FILES:
+            notes.append(doubt(f"{len(judged) - MAX_JUDGED_FILES} more files differ from those on {owner}"))
         mismatches = [
             (Fingerprint(COMPARE, "file", path, theirs.get(path, ABSENT)), ours.get(path, ABSENT))
-            for path in differing
-            if path not in spares
+            for path in judged[:MAX_JUDGED_FILES]
         ]
         return mismatches, notes
 

@@ -21,11 +21,12 @@ from typing import TYPE_CHECKING, TypeVar
 
 from agent.executor.starts.data_placement import is_on_system_disk
 from agent.readiness.comparison import file_rules
+from agent.readiness.comparison.file_cache import FileCache
 from agent.readiness.comparison.file_facts import NO_EXCLUSIONS, Detail, FileFacts, FileKind, read_facts
 from agent.readiness.comparison.file_rules import ABSENT
 from agent.readiness.comparison.packages import PackageDatabase
-from agent.readiness.comparison.scope import Scope
-from agent.system.blocking import BlockingRunner
+from agent.readiness.comparison.scope import SCAN_TIMEOUT_S, Scope
+from agent.system.blocking import BlockingRunner, QueueingRunner
 from recovery_kits.contract import CommandFailed, Run, Same
 from recovery_kits.sdk.output import read_output
 
@@ -49,6 +50,7 @@ class HostFacts:
     def __init__(self, run: Run) -> None:
         self._run, self._slots = run, asyncio.Semaphore(_MAX_DISK_CALLS)
         self._blocking = BlockingRunner("the disk", timeout_s=_TIMEOUT_S, max_pending=2 * _MAX_DISK_CALLS)
+        self._scanner = QueueingRunner("the disk", timeout_s=SCAN_TIMEOUT_S, max_pending=_MAX_DISK_CALLS)
         self.packages = PackageDatabase(run)
 
     async def fingerprints(self, items: Iterable[Same], scope: Scope = NO_EXCLUSIONS) -> Mapping[Same, str]:
@@ -63,11 +65,8 @@ class HostFacts:
 
     async def tree_fingerprints(self, entries: Iterable[Path], scope: Scope) -> dict[str, str]:
         """Return the fingerprint of each file and link that `entries` select. May raise OSError."""
-        return await self._in_thread(
-            lambda: {
-                path: file_rules.tree_fingerprint(_read(path, scope, [Detail.SHARED_DIGEST]))
-                for path in scope.expand(entries)
-            }
+        return await self._scanner.run(
+            lambda: {path: _TREE_FINGERPRINTS.get(path, scope) for path in scope.expand(entries)}
         )
 
     async def is_host_local(self, item: Same) -> bool:
@@ -131,6 +130,13 @@ def _read(
         if error.errno != errno.ELOOP:
             raise
         return FileFacts(FileKind.MISSING)
+
+
+def _tree_fingerprint(path: str, scope: Scope) -> str:
+    return file_rules.tree_fingerprint(_read(path, scope, [Detail.SHARED_DIGEST]))
+
+
+_TREE_FINGERPRINTS = FileCache(_tree_fingerprint)
 
 
 def _link_fingerprint(path: str) -> str:

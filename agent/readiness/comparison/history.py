@@ -25,12 +25,15 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.api.requests.files import Change
+from agent.comm import list_digests
 from agent.comm.rpc import Method, PeerRpc, compressed, json_of
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.node import Node
+from agent.core.protocol_version import FILE_DIGESTS_VERSION
+from agent.readiness.comparison.file_cache import FileCache
 from agent.readiness.comparison.file_facts import Detail, FileKind, read_facts
 from agent.readiness.comparison.file_rules import version_digest
-from agent.readiness.comparison.scope import MAX_FILES, Scope, is_distributed
+from agent.readiness.comparison.scope import MAX_FILES, SCAN_TIMEOUT_S, Scope, is_distributed
 from agent.readiness.comparison.versions import MISSING, Side, Version, advance, agree, find_change
 from agent.storage.documents import Document, read_document
 from agent.storage.stores import StoreKind
@@ -39,7 +42,7 @@ from agent.system.files.atomic_file import replace_file
 
 DIRECTORY = "file-history"  # in the state directory
 MAX_RECORDS = 2 * MAX_FILES
-DISK_TIMEOUT_S = 5.0
+PATHS_PER_REQUEST = 4_000  # An owner of 0.7.0 ignores any further ones.
 TAKEOVER_DELAY_S = 3.0  # The history of a new owner is written after the start has had the disk to itself.
 _MAX_MESSAGE_BYTES = 8 << 20
 
@@ -63,6 +66,13 @@ class Sides(msgspec.Struct, frozen=True, omit_defaults=True):
     error: str = ""
 
 
+class DifferingBuckets(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The parts of a standby's list in which the owner has other files or records."""
+
+    numbers: list[int] = []
+    error: str = ""
+
+
 class Verdict(NamedTuple):
     """The cause of a file's difference, with both states on which it is based."""
 
@@ -71,8 +81,12 @@ class Verdict(NamedTuple):
     standby: Side
 
 
-_SIDES = compressed(json_of(Sides), _MAX_MESSAGE_BYTES)
-EXCHANGE = Method("file-versions", _SIDES, _SIDES, 2 * DISK_TIMEOUT_S)
+_SIDES = compressed(json_of(Sides), _MAX_MESSAGE_BYTES, is_bulky=True)
+EXCHANGE = Method("file-versions", _SIDES, _SIDES, SCAN_TIMEOUT_S + 5.0)
+# The request is the hierarchy, and the digests of the standby's files with their records.
+FIND_DIFFERING = Method(
+    "file-digests", json_of(tuple[HierarchyId, list[str]]), json_of(DifferingBuckets), EXCHANGE.timeout_s
+)
 
 
 class FileHistory:
@@ -83,7 +97,7 @@ class FileHistory:
         self._rpc = rpc
         self._scope_of = scope_of
         self._directory = state_dir / DIRECTORY
-        self._disk = DiskRunner(DISK_TIMEOUT_S)
+        self._disk = DiskRunner(SCAN_TIMEOUT_S)
         self._lock = asyncio.Lock()
         self._histories: dict[HierarchyId, History] | None = None
         self._unreadable = set[HierarchyId]()  # those whose file could be neither read nor set aside
@@ -94,6 +108,7 @@ class FileHistory:
         self._roles_changed = asyncio.Event()
         self._agreed = dict[tuple[HierarchyId, str], int]()  # the hash of each caller's latest equal states
         rpc.register(EXCHANGE, self._handle_exchange)
+        rpc.register(FIND_DIFFERING, self._handle_digests)
 
     def note_roles(self) -> None:
         """Record the time of each change of ownership. The last owner of a stopped hierarchy remains it."""
@@ -144,13 +159,38 @@ class FileHistory:
         """
         async with self._lock:
             known = (await self._load()).get(name, History()).files if is_complete else {}
-            wanted = [path for path in dict.fromkeys((*paths, *known)) if not is_distributed(path)]
+            wanted = await self._disk.run(partial(_select_recorded, paths, known))
             if not wanted:
                 return {}
-            if len(set(paths)) > MAX_RECORDS:  # `follow` would copy only a part of the changes.
-                raise OSError(errno.E2BIG, f"{name} needs more than {MAX_RECORDS} files")
-            ours = await self._scan(name, wanted[:MAX_RECORDS])
+            ours = await self._scan(name, wanted)
         # The lock is free meanwhile, because the peer may be comparing a hierarchy that this node owns.
+        unsettled = await self._select_unsettled(owner, name, ours)
+        verdicts = dict[str, Verdict]()
+        for start in range(0, len(unsettled), PATHS_PER_REQUEST):
+            page = {path: ours[path] for path in unsettled[start : start + PATHS_PER_REQUEST]}
+            verdicts |= await self._exchange(owner, name, page)
+        return verdicts
+
+    async def _select_unsettled(self, owner: NodeId, name: HierarchyId, ours: dict[str, Side]) -> list[str]:
+        """Return the paths of `ours`, but of a long list only those whose exchange could have a result."""
+        if len(ours) <= PATHS_PER_REQUEST or self._node.state.peers[owner].vocabulary < FILE_DIGESTS_VERSION:
+            return list(ours)
+        buckets = await self._disk.run(partial(list_digests.digest_buckets, ours))
+        reply = await self._rpc.call(owner, FIND_DIFFERING, (name, buckets))
+        if reply.error:
+            raise OSError(f"{owner}: {reply.error}")
+
+        def select() -> list[str]:
+            differing = list_digests.select_buckets(ours, reply.numbers, len(buckets))
+            return [
+                path
+                for path, side in ours.items()
+                if path in differing or side.is_edited or not side.version.is_agreed
+            ]
+
+        return await self._disk.run(select)
+
+    async def _exchange(self, owner: NodeId, name: HierarchyId, ours: dict[str, Side]) -> dict[str, Verdict]:
         reply = await self._rpc.call(owner, EXCHANGE, Sides(name, ours))
         if reply.error:
             raise OSError(f"{owner}: {reply.error}")
@@ -204,14 +244,29 @@ class FileHistory:
         except OSError:
             return set()
 
+    def _owns(self, name: HierarchyId) -> bool:
+        context = self._node.context
+        return name in context.machines and context.authority.register(name).owner == context.state.me
+
+    async def _handle_digests(self, request: tuple[HierarchyId, list[str]]) -> DifferingBuckets:
+        name, theirs = request
+        if not self._owns(name):
+            return DifferingBuckets(error=f"this node does not own {name}")
+        try:
+            async with self._lock:
+                ours = await self._scan(name, (await self._load()).get(name, History()).files)
+            return DifferingBuckets(await self._disk.run(partial(list_digests.find_differing, ours, theirs)))
+        except OSError as error:
+            return DifferingBuckets(error=f"cannot read the compared files: {error.strerror}")
+
     async def _handle_exchange(self, request: Sides) -> Sides:
         name = request.hierarchy
         context = self._node.context
-        if name not in context.machines or context.authority.register(name).owner != context.state.me:
+        if not self._owns(name):
             return Sides(name, error=f"this node does not own {name}")
         try:
             async with self._lock:
-                ours = await self._scan(name, list(request.files)[:MAX_RECORDS])
+                ours = await self._scan(name, request.files)
             await self.adopt(name, _find_agreements(context.state.me, ours, request.files), based_on=ours)
         except OSError as error:
             return Sides(name, error=f"cannot read the compared files: {error.strerror}")
@@ -237,20 +292,12 @@ class FileHistory:
         has_changed_role = is_owner != was_owner or unread_from is not None
         wanted = {*paths, *(history.files if has_changed_role else ())}
         scope = self._scope_of(name)
-        readings = await self._disk.run(lambda: read_files(wanted, scope))
-        files = history.files | {
-            path: _update(history, path, reading, self._node.state.me, was_owner=was_owner)
-            for path, reading in readings.items()
-        }
-        if len(files) > MAX_RECORDS:
-            kept = sorted(files, key=lambda path: (path not in paths, files[path].digest == MISSING))
-            files = {path: files[path] for path in kept[:MAX_RECORDS]}
-        seen = history.edits | {path: reading.digest for path, reading in readings.items()}
-        edits = {
-            path: digest for path, digest in seen.items() if path in files and digest != files[path].digest
-        }
-        await self._store(name, replace(history, files=files, edits=edits))
-        return {path: Side(readings[path].digest, files[path]) for path in paths if path in readings}
+        me = self._node.state.me
+        updated, sides = await self._disk.run(
+            lambda: _record_readings(history, read_files(wanted, scope), paths, me, was_owner=was_owner)
+        )
+        await self._store(name, updated)
+        return sides
 
     async def _load(self) -> dict[HierarchyId, History]:
         if self._histories is None:
@@ -281,6 +328,29 @@ class Reading(NamedTuple):
 
     digest: str  # It starts with the settings that may differ, if there are any, and a colon.
     changed_at: float  # the status change time of the file, or of its directory if it is missing
+
+
+def _select_recorded(paths: Collection[str], known: Collection[str]) -> list[str]:
+    """Return `paths`, and as many of the `known` ones as the history has room for. May raise OSError."""
+    if len(set(paths)) > MAX_RECORDS:  # `follow` would copy only a part of the changes.
+        raise OSError(errno.E2BIG, f"the application needs more than {MAX_RECORDS} files")
+    return [path for path in dict.fromkeys((*paths, *known)) if not is_distributed(path)][:MAX_RECORDS]
+
+
+def _record_readings(
+    history: History, readings: Mapping[str, Reading], asked: Collection[str], me: str, *, was_owner: bool
+) -> tuple[History, dict[str, Side]]:
+    """Return the history after `readings`, and the states of the `asked` files."""
+    files = history.files | {
+        path: _update(history, path, reading, me, was_owner=was_owner) for path, reading in readings.items()
+    }
+    sides = {path: Side(readings[path].digest, files[path]) for path in asked if path in readings}
+    if len(files) > MAX_RECORDS:
+        kept = sorted(files, key=lambda path: (path not in sides, files[path].digest == MISSING))
+        files = {path: files[path] for path in kept[:MAX_RECORDS]}
+    seen = history.edits | {path: reading.digest for path, reading in readings.items()}
+    edits = {path: digest for path, digest in seen.items() if path in files and digest != files[path].digest}
+    return replace(history, files=files, edits=edits), sides
 
 
 def _update(history: History, path: str, reading: Reading, me: str, *, was_owner: bool) -> Version:
@@ -321,12 +391,17 @@ def read_files(paths: Collection[str], scope: Scope) -> dict[str, Reading]:
     readings = dict[str, Reading]()
     for path in paths:
         with suppress(OSError):  # The comparison reports an unreadable file.
-            readings[path] = _read_file(Path(path), scope)
+            readings[path] = _READINGS.get(path, scope)
     return readings
 
 
-def _read_file(path: Path, scope: Scope) -> Reading:
+def _read_file(path: str, scope: Scope) -> Reading:
     facts = read_facts(path, scope, [Detail.OWNED_DIGEST])
     if facts.kind is FileKind.MISSING:
-        return Reading(MISSING, next(parent for parent in path.parents if parent.exists()).stat().st_ctime)
+        return Reading(
+            MISSING, next(parent for parent in Path(path).parents if parent.exists()).stat().st_ctime
+        )
     return Reading(version_digest(facts), facts.changed_at)
+
+
+_READINGS = FileCache(_read_file)

@@ -40,6 +40,7 @@ _COMMAND = re.compile(r"^[ \t]*Exec\w+\s*=(.*)", re.MULTILINE)
 _WORKING_DIRECTORY = re.compile(r"^[ \t]*WorkingDirectory\s*=\s*-?(/.*\S)", re.MULTILINE)
 _UNIT_FILE = re.compile(r".*\.(service|socket)(\.d/[^/]+)?")
 _VERSION = re.compile(r"[0-9a-f]*\d[0-9a-f._-]*")  # a number, a time or a commit
+_CREDENTIALS = (".pem", ".crt", ".key")
 _TEMPORARY = ("/tmp/", "/var/tmp/")  # noqa: S108
 
 
@@ -162,8 +163,10 @@ def _may_include(settings: Path, path: Path) -> bool:
 def read_settings(file: Path | str) -> Iterator[str]:
     """Yield the text of a regular file without its comments, in chunks of whole lines.
 
-    A binary file yields nothing, and neither does one that is so large that it must be data.
+    A certificate, a key or a binary file yields nothing, and neither does a file so large that it is data.
     """
+    if str(file).endswith(_CREDENTIALS):
+        return
     with suppress(OSError), user_paths.open_file(file) as opened:  # The file's comparison reports an error.
         if os.fstat(opened.fileno()).st_size > MAX_HASHED_BYTES:
             return

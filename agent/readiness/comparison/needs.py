@@ -6,23 +6,26 @@ import asyncio
 import re
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from agent.comm.rpc import Method, PeerRpc, json_of
+from agent.comm import list_digests
+from agent.comm.rpc import Method, PeerRpc, compressed, json_of
 from agent.core.enums import PeerStanding
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.node import Node
-from agent.core.protocol_version import DECLARED_FILES_VERSION
+from agent.core.protocol_version import DECLARED_FILES_VERSION, FILE_DIGESTS_VERSION
 from agent.decoding import convert
 from agent.executor.starts.takeover import KIT_TIMEOUT_S, Expectations, TakeoverVerifier
 from agent.readiness.comparison.discovery import find_declared
 from agent.readiness.comparison.fingerprint import HostFacts
 from agent.readiness.comparison.hazards import Hazard, HazardSearches, find_hazards
 from agent.readiness.comparison.links import DeployedLink, Deployment, compare_links, find_deployment
-from agent.readiness.comparison.scope import TREE, Scope, selects
+from agent.readiness.comparison.scope import SCAN_TIMEOUT_S, TREE, Scope, selects
 from agent.readiness.comparison.selinux import SelinuxCheck
 from agent.readiness.comparison.spares import Copies, find_copies
 from agent.readiness.comparison.usage import is_required
@@ -33,7 +36,6 @@ from recovery_kits.systemd.unit import QUERY_ERRORS
 NEEDS_TIMEOUT_S = KIT_TIMEOUT_S + 10.0  # the time for the owner to return all that a standby needs
 COMPARE = "compare"  # the configuration key that lists additional files to compare
 USES = "uses"  # the subject of the findings about links
-DISK_TIMEOUT_S = 3.0
 ITEMS_TTL_S = 10.0  # the time for which `compared_items` reuses the items of a standby's check
 
 Kits = Callable[[], Mapping[Tag, Kit[Any]]]
@@ -80,7 +82,27 @@ class OwnerNeeds(msgspec.Struct, frozen=True, omit_defaults=True):
         return [corrected.get((fact.about, fact.kind, fact.name), fact) for fact in self.fingerprints]
 
 
-# The request is the name of a hierarchy.
+class ChangesRequest(msgspec.Struct, frozen=True):
+    """A request for the needs of a hierarchy, with the digests of the `tree_files` that the standby has."""
+
+    hierarchy: str
+    buckets: list[str]
+
+
+class Changes(msgspec.Struct, frozen=True):
+    """The needs of a hierarchy, whose `tree_files` are only those of the buckets that differ."""
+
+    needs: OwnerNeeds
+    differing: list[int]
+
+
+GET_CHANGES = Method(
+    "takeover-changes",
+    json_of(ChangesRequest),
+    compressed(json_of(Changes), 64 << 20, is_bulky=True),
+    NEEDS_TIMEOUT_S,
+)
+# The request is the name of a hierarchy. The response lists all files, which a node of 0.7.0 requires.
 GET_NEEDS = Method("takeover-needs", json_of(str), json_of(OwnerNeeds), NEEDS_TIMEOUT_S)
 
 
@@ -102,6 +124,7 @@ class NeedsCollector:
         uses: Callable[[HierarchyId], Sequence[Path]],
     ) -> None:
         self._node = node
+        self._rpc = rpc
         self._kits = kits
         self._files = files
         self._run = run
@@ -111,7 +134,7 @@ class NeedsCollector:
         self._unverified_paths = unverified_paths
         self._may_differ = may_differ
         self._uses = uses
-        self._disk = DiskRunner(DISK_TIMEOUT_S)
+        self._disk = DiskRunner(SCAN_TIMEOUT_S)
         self._deployments = dict[str, Deployment]()
         self._notes: Mapping[HierarchyId, Sequence[Finding]] = {}
         self._served = dict[str, tuple[float, list[Same]]]()
@@ -125,6 +148,7 @@ class NeedsCollector:
             0, {}
         )
         rpc.register(GET_NEEDS, self._handle_needs_request)
+        rpc.register(GET_CHANGES, self._handle_changes_request)
 
     def tags(self, name: str) -> list[Tag]:
         """Return the tags of a hierarchy's resources."""
@@ -220,6 +244,35 @@ class NeedsCollector:
         except OSError as error:
             found = [unreadable_tree(error, "this standby")]
         return [(USES, finding) for finding in found]
+
+    async def fetch(self, owner: NodeId, name: HierarchyId) -> OwnerNeeds:
+        """Return, on a standby, the owner's complete needs. May raise PeerUnavailableError.
+
+        The owner lists only those files of `trees` whose digests differ from this node's.
+        """
+        peer = self._node.state.peers.get(owner)
+        if peer is None or peer.vocabulary < FILE_DIGESTS_VERSION:
+            return await self._rpc.call(owner, GET_NEEDS, name)
+        ours = dict[str, str]()
+        with suppress(OSError):  # The owner then lists all files, and their comparison reports the error.
+            if trees := self.trees(name):
+                ours = await self._facts.tree_fingerprints(trees, self.scope(name))
+        buckets = await asyncio.to_thread(list_digests.digest_buckets, ours)
+        changes = await self._rpc.call(owner, GET_CHANGES, ChangesRequest(name, buckets))
+        if (listed := changes.needs.tree_files) is None:
+            return changes.needs
+        theirs = await asyncio.to_thread(
+            partial(list_digests.replace_buckets, ours, changes.differing, len(buckets), contents=listed)
+        )
+        return msgspec.structs.replace(changes.needs, tree_files=theirs)
+
+    async def _handle_changes_request(self, request: ChangesRequest) -> Changes:
+        needs = await self._handle_needs_request(request.hierarchy)
+        if (files := needs.tree_files) is None:
+            return Changes(needs, [])
+        differing = await asyncio.to_thread(list_digests.find_differing, files, request.buckets)
+        listed = await asyncio.to_thread(list_digests.select_buckets, files, differing, len(request.buckets))
+        return Changes(msgspec.structs.replace(needs, tree_files=listed), differing)
 
     async def _handle_needs_request(self, name: str) -> OwnerNeeds:
         """Handle a standby's request for everything that it needs to take over the hierarchy `name`."""

@@ -26,6 +26,7 @@ DATABASES = (
 )
 MAX_CACHED_QUERIES = 256
 MAX_CACHED_CHARACTERS = 2 * MAX_LISTING_BYTES
+_DPKG_BATCH = 4_000  # The kernel limits the length of a command line.
 _RPM_BATCH = 100  # rpm's exit code counts the arguments without a match, and must stay below 126.
 # The query tools exit with a small code if an argument has no match, and still print the other matches.
 _ALLOW_NO_MATCH = '"$@"; [ $? -lt 126 ]'
@@ -92,8 +93,10 @@ class PackageDatabase:
         if self._tool == "rpm":
             rows = await self._rpm_owners(sorted(paths))
         else:
-            output = await self._query("--search", *map(_escape, names))
-            rows = re.findall(r"^((?:\S+, )*\S+): (/.*)$", output, re.MULTILINE)
+            rows = []
+            for start in range(0, len(names), _DPKG_BATCH):
+                output = await self._query("--search", *map(_escape, names[start : start + _DPKG_BATCH]))
+                rows += re.findall(r"^((?:\S+, )*\S+): (/.*)$", output, re.MULTILINE)
         found = dict[str, set[str]]()
         for packages, path in rows:
             found.setdefault(path, set()).update(name.partition(":")[0] for name in packages.split(", "))

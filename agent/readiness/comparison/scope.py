@@ -5,17 +5,19 @@ from __future__ import annotations
 import errno
 import os
 import re
+import stat
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import cache, cached_property
+from functools import cached_property
 from pathlib import Path
 
-from agent.executor.starts.data_placement import links_of, resolve
+from agent.executor.starts.data_placement import MAX_LINKS, links_of, resolve
 from agent.system.text import is_nameable
 
 TREE = "**"  # As the last part of an entry of `compare`, it selects every file below a directory.
 PORTS = "/dev/tcp"  # In `may_differ`, /dev/tcp/80 accepts that port 80 is filtered on a standby.
-MAX_FILES = 2_000  # The descriptions of this many files fit into one RPC message.
+MAX_FILES = 50_000  # A web site with a certificate from certbot has 11.
+SCAN_TIMEOUT_S = 20.0  # the time for one pass over that many files
 # These files identify or configure the host itself, or change while it runs.
 _PER_HOST = re.compile(
     r"/(dev|proc|run|sys|var/(run|lock|log|cache))(/.*)?"
@@ -61,7 +63,10 @@ class Scope:
 
     def accepts(self, path: str) -> bool:
         """Return whether the operator has accepted every difference in a file."""
-        return bool(self.may_differ) and _as_prefix(Path(path)).startswith(self._accepted_prefixes)
+        if not self.may_differ:
+            return False
+        is_normal = "//" not in path and "/./" not in f"{path}/"  # `Path` takes most of the time otherwise.
+        return _as_prefix(path if is_normal else Path(path)).startswith(self._accepted_prefixes)
 
     @cached_property
     def _accepted_prefixes(self) -> tuple[str, ...]:
@@ -97,8 +102,12 @@ class Scope:
 
     def settings(self, path: str) -> set[str]:
         """Return the normalized names of the settings that may differ in a file."""
+        return {setting for file, setting in self._accepted_settings if file == path}
+
+    @cached_property
+    def _accepted_settings(self) -> list[tuple[str, str]]:
         entries = (split_setting(str(entry)) for entry in self.may_differ)
-        return {_normalize(setting) for file, setting in entries if setting and file == path}
+        return [(file, _normalize(setting)) for file, setting in entries if setting]
 
     def accepts_setting(self, path: str, setting: str) -> bool:
         """Return whether the operator has accepted a difference in one setting."""
@@ -106,46 +115,91 @@ class Scope:
 
     def moves(self, path: Path) -> bool:
         """Return whether a path leads to storage that follows the service. Performs blocking disk I/O."""
-        prefixes = self._moving_prefixes
-        return bool(prefixes) and (
-            _as_prefix(path).startswith(prefixes) or _as_prefix(os.path.realpath(path)).startswith(prefixes)
-        )
+        return bool(self.moving) and self.is_on_storage(str(path), os.path.realpath(path))
 
-    def expand(self, entries: Iterable[Path], *, with_backups: bool = False) -> list[str]:
+    def is_on_storage(self, *spellings: str) -> bool:
+        """Return whether a path lies on storage that follows the service, given the path and its real one."""
+        return any(_as_prefix(name).startswith(self._moving_prefixes) for name in spellings)
+
+    def expand(
+        self, entries: Iterable[Path], *, with_backups: bool = False, links: LinkResolver | None = None
+    ) -> list[str]:
         """Return the files and symbolic links that `entries` select on this host.
 
         Performs blocking disk I/O, and raises OSError if there are more than `MAX_FILES`.
         """
-        found, moves = set[str](), cache(self.moves)
+        found = set[str]()
+        links = links or LinkResolver()
         for entry in entries:
-            for path in self._walk(entry.parent, with_backups) if entry.name == TREE else [entry]:
-                if not self.accepts(str(path)) and not moves(path.parent):
-                    found.update(name for name in map(str, self._with_target(path)) if is_nameable(name))
+            is_tree = entry.name == TREE
+            for path in self._walk(str(entry.parent), with_backups, links) if is_tree else [str(entry)]:
+                if not self.accepts(path) and not self._holds_moving(path.rpartition("/")[0], links):
+                    found.update(filter(is_nameable, self._with_target(path, links)))
                 if len(found) > MAX_FILES:
                     text = f"{entry} raises the number of compared files above {MAX_FILES}"
                     raise OSError(errno.E2BIG, f"{text}; list a part of it in `may_differ`")
         return sorted(found)
 
-    def _walk(self, directory: Path, with_backups: bool) -> Iterator[Path]:
+    def _holds_moving(self, directory: str, links: LinkResolver) -> bool:
+        """Return the same as `moves` for a directory, but resolve each parent only once."""
+        return bool(self.moving) and self.is_on_storage(directory, links.resolve_directory(directory)[0])
+
+    def _walk(self, directory: str, with_backups: bool, links: LinkResolver) -> Iterator[str]:
         pending = [directory]
         while pending:
             current = pending.pop()
-            if self.accepts(str(current)) or self.moves(current) or not current.is_dir():
+            if self.accepts(current) or self._holds_moving(current, links) or not Path(current).is_dir():
                 continue
-            for path in current.iterdir():
-                if _is_omitted(path) and not (with_backups and is_backup(path) and not path.is_dir()):
-                    continue
-                if path.is_symlink() or path.is_file():
-                    yield path
-                else:
-                    pending.append(path)
+            with os.scandir(current) as children:
+                for child in children:
+                    path = child.path
+                    if _is_omitted(path) and not (
+                        with_backups and is_backup(path) and not Path(path).is_dir()
+                    ):
+                        continue
+                    if child.is_symlink() or child.is_file():
+                        yield path
+                    else:
+                        pending.append(path)
 
-    def _with_target(self, path: Path) -> Iterator[Path]:
+    def _with_target(self, path: str, links: LinkResolver) -> Iterator[str]:
         yield path
-        if path.is_symlink() and not self.moves(path) and path.is_file() and has_trusted_links(path):
-            target = resolve(path)
-            if not (_is_omitted(target) or self.accepts(str(target))):
+        if os.path.islink(path) and os.path.isfile(path):  # noqa: PTH113, PTH114 (Path is slower)
+            target, is_trusted = links.resolve(path)
+            is_moving = self.is_on_storage(path, target)
+            if is_trusted and not (is_moving or _is_omitted(target) or self.accepts(target)):
                 yield target
+
+
+class LinkResolver:
+    """Does the work of `resolve` and `has_trusted_links` for many paths, and examines each directory once."""
+
+    def __init__(self) -> None:
+        self._directories = {"": ("/", True)}
+
+    def resolve_directory(self, path: str, depth: int = 0) -> tuple[str, bool]:
+        """Return the cached result of `resolve`."""
+        if path not in self._directories:
+            self._directories[path] = self.resolve(path, depth)
+        return self._directories[path]
+
+    def resolve(self, path: str, depth: int = 0) -> tuple[str, bool]:
+        """Return the real path of an absolute one, and whether all links on the way are trusted."""
+        directory, _, name = path.rpartition("/")
+        parent, is_trusted = self.resolve_directory(directory, depth)
+        prefix = _as_prefix(parent)
+        real = os.path.normpath(prefix + name)
+        try:
+            status = os.lstat(real)
+            if not stat.S_ISLNK(status.st_mode):
+                return real, is_trusted
+            text = os.readlink(real)  # noqa: PTH115 (Path is slower)
+        except OSError:
+            return real, is_trusted
+        if depth >= MAX_LINKS:
+            return real, False
+        target, is_rest_trusted = self.resolve(text if text.startswith("/") else prefix + text, depth + 1)
+        return target, is_trusted and is_rest_trusted and _is_trusted(status)
 
 
 def _as_prefix(path: Path | str) -> str:
@@ -213,7 +267,11 @@ def is_distributed(path: str) -> bool:
 
 def has_trusted_links(path: Path) -> bool:
     """Return whether no unprivileged user has created a symbolic link on the way to a file."""
-    return all(link.path.lstat().st_uid in {0, os.geteuid()} for link in links_of(path))
+    return all(_is_trusted(link.path.lstat()) for link in links_of(path))
+
+
+def _is_trusted(link: os.stat_result) -> bool:
+    return link.st_uid in {0, os.geteuid()}
 
 
 def _lines(content: bytes) -> list[bytes]:

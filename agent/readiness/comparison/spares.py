@@ -17,6 +17,7 @@ import msgspec
 
 from agent.readiness.comparison.file_facts import Detail, FileKind, read_facts
 from agent.readiness.comparison.file_rules import tree_fingerprint
+from agent.readiness.comparison.links import read_settings
 from agent.readiness.comparison.scope import TREE, Scope, is_backup, is_leftover, selects
 
 _COMMENT = re.compile(r"(?:^[ \t]*[#;]|[ \t]#).*", re.MULTILINE)
@@ -103,16 +104,15 @@ def _has_own_contents(path: str, original: str) -> bool:
 
 def _find_selected(path: str, spares: Mapping[str, str]) -> list[str]:
     """Return those of `spares` that the file or link at `path` refers to."""
-    try:
-        facts = read_facts(path)
-    except OSError:  # The comparison itself reports the file.
-        return []
-    if facts.kind is FileKind.LINK:
-        targets = {os.path.normpath(Path(path).parent / facts.link), os.path.realpath(path)}
-        return [spare for spare in spares if spare in targets]
-    if b"\0" in facts.head:
-        return []
-    text = _COMMENT.sub("", facts.head.decode(errors="surrogateescape"))
+    with suppress(OSError):  # The path is no link.
+        targets = {os.path.normpath(Path(path).parent / Path(path).readlink()), os.path.realpath(path)}
+        return [target for target in targets if target in spares]
+    return list({spare for text in read_settings(path) for spare in _find_named(text, path, spares)})
+
+
+def _find_named(text: str, path: str, spares: Mapping[str, str]) -> list[str]:
+    """Return those of `spares` that a part of the settings at `path` names or selects."""
+    text = _COMMENT.sub("", text)
     tokens = {token.rstrip("/") for token in _TOKEN.findall(text)}
     names = {token.rpartition("/")[2] for token in tokens}
     patterns = set(_find_patterns(text, PurePath(path).parent))

@@ -29,6 +29,7 @@ from recovery_kits.filesystem.mounts import read_mounts
 
 MAX_OBSERVED_FILES = 50_000
 MAX_FILES_PER_DIRECTORY = 5  # If an application has read more in a directory of /etc, one entry selects it.
+MAX_LISTED_SITES = 50  # If an application has read more of certbot's sites, one entry selects all.
 MAX_REQUIRED_FILES = 20  # The limit for one application's directory outside /etc.
 DRAIN_S = 1.0  # The time for the events that are still queued when an observation ends.
 _FILESYSTEMS = ("/", "/etc", "/usr", "/usr/local", "/opt", "/srv", "/home", "/var", "/var/lib", "/var/www")
@@ -215,13 +216,15 @@ def classify(files: Mapping[Path, bool], scope: Scope) -> Usage:
 def _settings_entries(files: Iterable[Path]) -> Iterator[Path]:
     """Yield the entries for files in /etc. Of those in the host's directories, only credentials get one."""
     groups = defaultdict[Path, list[Path]](list)
+    sites = set[Path]()
     for file in files:
         if not is_host_wide(file):
             groups[file if is_host_wide(file.parent) else file.parent].append(file)
         elif file.parent.parent == _RENEWED:
-            yield RENEWED_LINKS / file.parent.name / TREE
+            sites.add(RENEWED_LINKS / file.parent.name / TREE)
         elif is_credential(file):
             yield file
+    yield from sites if len(sites) <= MAX_LISTED_SITES else [RENEWED_LINKS / TREE]
     for directory, members in groups.items():
         yield from members if len(members) <= MAX_FILES_PER_DIRECTORY else [directory / TREE]
 

@@ -29,7 +29,7 @@ from agent.runtime.context import ServiceContext
 
 MANIFEST_TIMEOUT_S = 30.0
 REPLY_MARGIN_S = 1.0  # A standby ends its search this much before the caller's deadline.
-_MAX_REPLY_BYTES = 8 << 20
+_MAX_REPLY_BYTES = 64 << 20
 _OUT_OF_TIME = "the time is up; run the command for this hierarchy alone"
 
 
@@ -65,7 +65,7 @@ SEARCH = Method(
 GET_SHARED_MANIFEST = Method(
     "shared-manifest",
     json_of(SharedManifestRequest),
-    compressed(json_of(SharedManifest), _MAX_REPLY_BYTES),
+    compressed(json_of(SharedManifest), _MAX_REPLY_BYTES, is_bulky=True),
     MANIFEST_TIMEOUT_S,
 )
 

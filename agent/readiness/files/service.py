@@ -40,8 +40,7 @@ from agent.readiness.comparison.directions import describe_cause, describe_comma
 from agent.readiness.comparison.discovery import discover
 from agent.readiness.comparison.file_rules import VALID_UNTIL
 from agent.readiness.comparison.fingerprint import HostFacts
-from agent.readiness.comparison.needs import GET_NEEDS
-from agent.readiness.comparison.scope import TREE, Scope, is_distributed, selects
+from agent.readiness.comparison.scope import SCAN_TIMEOUT_S, TREE, Scope, is_distributed, selects
 from agent.readiness.files import disk, images, survey
 from agent.readiness.files.copy_obstacles import CopyObstacles
 from agent.readiness.files.descriptions import describe_error, differs_inside
@@ -52,15 +51,18 @@ from agent.runtime.context import ServiceContext
 from agent.system.blocking import DiskRunner
 from recovery_kits.contract import CommandFailed, Same
 
-OWNER_TIMEOUT_S, DISK_TIMEOUT_S = 30.0, 10.0
-_MAX_REPLY_BYTES = 8 << 20
+OWNER_TIMEOUT_S = 30.0
+_MAX_REPLY_BYTES = 64 << 20
 _ERRORS = (CommandFailed, OSError, ValueError, PeerUnavailableError)  # A refusal is a ValueError.
 _CHANGED = "the file or the cluster has changed since the comparison; run the command again"
 _TOO_LARGE = f"the file is larger than {MAX_FILE_BYTES // 1024} KiB; copy it with scp -p"
 
 REQUEST = Method("files", json_of(FileRequest), compressed(json_of(FileReport), _MAX_REPLY_BYTES), TIMEOUT_S)
 GET_MANIFEST = Method(
-    "file-manifest", json_of(str), compressed(json_of(Manifest), _MAX_REPLY_BYTES), OWNER_TIMEOUT_S
+    "file-manifest",
+    json_of(str),
+    compressed(json_of(Manifest), _MAX_REPLY_BYTES, is_bulky=True),
+    OWNER_TIMEOUT_S,
 )
 # The request is the hierarchy and the path.
 GET_CONTENT = Method("file-content", json_of(tuple[str, str]), json_of(FileContent), OWNER_TIMEOUT_S)
@@ -71,7 +73,7 @@ class ConfigFiles:
     """The owner's and the standby's parts in comparing and copying files."""
 
     def __init__(self, context: ServiceContext, readiness: ApplicationFiles) -> None:
-        self._context, self._files, self._disk = context, readiness, DiskRunner(DISK_TIMEOUT_S)
+        self._context, self._files, self._disk = context, readiness, DiskRunner(SCAN_TIMEOUT_S)
         self._facts = HostFacts(readiness.run_command)
         self._offered = dict[str, set[str]]()  # the files of the latest manifest, by hierarchy
         self.surveyor = Surveyor(context, readiness)
@@ -181,7 +183,7 @@ class ConfigFiles:
         }
         if not paths:
             return []
-        needs = await self._context.rpc.call(owner, GET_NEEDS, name)
+        needs = await self._files.needs.fetch(owner, name)
         facts = [
             fact
             for fact in needs.current_fingerprints()

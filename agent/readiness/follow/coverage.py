@@ -23,9 +23,11 @@ from typing import NamedTuple
 from agent.api.requests.files import MAX_FILE_BYTES, FileState
 from agent.core.ids import Tag
 from agent.executor.starts.data_placement import links_of
+from agent.readiness.comparison.file_cache import FileCache
 from agent.readiness.comparison.fingerprint import is_credential
 from agent.readiness.comparison.scope import (
     TREE,
+    LinkResolver,
     Scope,
     always_differs,
     is_backup,
@@ -39,13 +41,13 @@ from agent.readiness.files import disk
 from agent.readiness.follow.settings import is_setting, may_select
 
 ETC = Path("/etc")
-MAX_INCLUDE_DEPTH = 4  # the length of a chain of settings that name each other
 _COMMENT = re.compile(rb"^[ \t]*[#;].*|[ \t]#.*", re.MULTILINE)
 # A path may follow any punctuation, as in `</etc/a/key`, `regexp:/etc/a/map` or `file:///etc/a/b`.
 _PATH = re.compile(r"(?:(?<![\w./*~})\]@+-])|(?<=://))(?:/[\w.@+-]+){2,}")
 _COMPILED = (".db", ".lmdb", ".cdb")  # The application reads a table that each host compiles from the file.
 # These directories of the host also hold files of single applications.
 _SHARED = re.compile(r"/etc/(letsencrypt|ssl|pki|default|sysconfig|systemd/system)/.*")
+_NO_PATHS = frozenset[str]()  # Most files share this, because even an empty set takes 200 bytes.
 _VOLATILE = re.compile(r"/(dev|proc|run|sys|tmp|var/(run|lock|tmp))/.*")
 
 
@@ -69,6 +71,13 @@ class Sources(NamedTuple):
     observed: Sequence[Path]  # the key `uses`
 
 
+class _Summary(NamedTuple):
+    """The facts about a file or a link that its coverage depends on."""
+
+    is_pem: bool
+    paths: frozenset[str]  # those that the file names
+
+
 @dataclass(frozen=True, kw_only=True)
 class Coverage:
     """The classified files of one hierarchy at one time."""
@@ -81,6 +90,10 @@ class Coverage:
     token: str
     # The needed settings that follow once the nodes have agreed on them, each with whether it may be new.
     offered: Mapping[str, bool] = field(default_factory=dict)
+    # A renewal of many certificates asks for the same readers many times.
+    _naming_readers: dict[tuple[str, ...], list[Reader]] = field(
+        default_factory=dict, init=False, compare=False
+    )
 
     def is_current(self) -> bool:
         """Return whether no file or directory has changed."""
@@ -120,16 +133,24 @@ class Coverage:
         # Many applications name a path in these directories, and some only as an unused default.
         is_shared = path.startswith(("/etc/ssl/", "/etc/pki/"))
         for depth in range(len(parts), 2, -1) if is_shared else [3]:
+            if related := self._find_naming_readers(parts[:depth], depth):
+                return related
+        return [reader for reader in readers if reader.is_daemon]
+
+    def _find_naming_readers(self, start: tuple[str, ...], depth: int) -> list[Reader]:
+        """Return the readers whose settings name a path whose first `depth` parts are `start`."""
+        if start not in self._naming_readers:
             naming = [
                 file
                 for file, paths in self.mentions.items()
-                if any(Path(named).parts[:depth] == parts[:depth] for named in paths)
+                if any(Path(named).parts[:depth] == start for named in paths)
             ]
-            if related := [
-                reader for reader in readers if any(selects(reader.entries, file) for file in naming)
-            ]:
-                return related
-        return [reader for reader in readers if reader.is_daemon]
+            self._naming_readers[start] = [
+                reader
+                for reader in self.sources.readers
+                if any(selects(reader.entries, file) for file in naming)
+            ]
+        return self._naming_readers[start]
 
     def _presume_readers(self, path: str) -> list[Reader]:
         """Return the readers of the settings that name a file, and the daemons that are named like it."""
@@ -171,28 +192,28 @@ def survey(sources: Sources, scope: Scope) -> Coverage:
     candidates.update(copies.list_included_backups())
     files = _stamp_all(path for path in candidates if not is_distributed(path))
     mentions = dict[str, Collection[str]]()
+    links = LinkResolver()
     for path in files:
-        state, content = disk.read_file(Path(path), scope)
-        is_selected = state and (path in named or not state.is_pem)
+        summary = _summarize_copyable(path, scope, links)
         if (
-            state
-            and is_selected
-            and _is_copyable(path, content)
-            and _is_own(path, sources, is_pem=state.is_pem)
+            summary
+            and (path in named or not summary.is_pem)
+            and _is_own(path, sources, is_pem=summary.is_pem)
         ):
-            mentions[path] = find_paths(extract_settings(state, content))
+            mentions[path] = summary.paths
     covered = set(mentions)
-    offered = _offer_settings(sources.observed, scope, mentions, stamps)
+    offered = _offer_settings(sources.observed, scope, mentions, stamps, links=links)
     referenced = _find_referenced({path for paths in mentions.values() for path in paths})
-    needed = {*candidates, *offered, *scope.expand([*sources.used, *referenced])}
-    needed.update(
-        [str(link.path) for path in needed if Path(path).is_symlink() for link in links_of(Path(path))]
-    )
+    needed = {*candidates, *offered, *scope.expand([*sources.used, *referenced], links=links)}
+    needed.update([link for path in needed for link in _list_further_links(path, links)])
     needed = {
         path
         for path in needed.difference(covered)
         if not (
-            is_distributed(path) or always_differs(path) or scope.accepts(path) or scope.moves(Path(path))
+            is_distributed(path)
+            or always_differs(path)
+            or scope.accepts(path)
+            or scope.is_on_storage(path, links.resolve(path)[0])
         )
     }
     files = _stamp_all(needed) | {path: stamps[path] for path in offered} | files
@@ -212,37 +233,67 @@ def _offer_settings(
     scope: Scope,
     mentions: dict[str, Collection[str]],
     stamps: dict[str, tuple[int, ...]],
+    *,
+    links: LinkResolver,
 ) -> dict[str, bool]:
     """Return the settings in `uses` and those that settings name, and add them to `mentions` and `stamps`.
 
     A new file may follow only in a directory of `uses`, or as the target of a link, as after a renewal.
     """
     offered = dict[str, bool]()
-    trees = [entry for entry in observed if entry.name == TREE]
-    pending = set(scope.expand(observed))
+    trees = tuple(str(entry).removesuffix(TREE) for entry in observed if entry.name == TREE)
+    pending = set(scope.expand(observed, links=links))
     naming = list(mentions)
-    expand = cache(lambda name: scope.expand(_find_referenced([name])))  # Many sites name the same files.
-    for _ in range(MAX_INCLUDE_DEPTH):
+    # Many sites name the same files.
+    expand = cache(lambda name: scope.expand(_find_referenced([name]), links=links))
+    while naming or pending:
         for file in naming:
-            named = {path for name in mentions[file] for path in expand(name)}.difference(mentions, pending)
-            pending.update(path for path in named if may_select(Path(file), Path(path)))
+            named = {path for name in mentions[file] for path in expand(name) if path not in mentions}
+            pending.update(path for path in named - pending if may_select(Path(file), Path(path)))
         naming = []
         for path in sorted(pending.difference(mentions)):
             stamp = _stamp_all([path])  # A change during the reading must outdate the coverage.
-            if is_setting(Path(path), scope, ETC):
-                state, content = disk.read_file(Path(path), scope)
-                if state and _is_copyable(path, content):
-                    mentions[path] = find_paths(extract_settings(state, content))
-                    stamps.update(stamp)
-                    offered[path] = selects(trees, path)
-                    naming.append(path)
+            if is_setting(Path(path), scope, ETC, links) and (
+                summary := _summarize_copyable(path, scope, links)
+            ):
+                mentions[path] = summary.paths
+                stamps.update(stamp)
+                offered[path] = path.startswith(trees)
+                naming.append(path)
         pending.clear()
-    targets = {os.path.realpath(path) for path in offered if Path(path).is_symlink()}
+    targets = {links.resolve(path)[0] for path in offered if os.path.islink(path)}  # noqa: PTH114 (faster)
     return {path: may_be_new or path in targets for path, may_be_new in offered.items()}
 
 
-def _is_copyable(path: str, content: bytes) -> bool:
-    return len(content) <= MAX_FILE_BYTES and not any(os.path.lexists(path + suffix) for suffix in _COMPILED)
+def _summarize_copyable(path: str, scope: Scope, links: LinkResolver) -> _Summary | None:
+    """Return the summary of a file or a link, or None if a copy could not transfer it."""
+    # Behind a user's link, only a new reading can tell whether the access is permitted.
+    is_trusted = links.resolve_directory(path.rpartition("/")[0])[1]
+    summary = _SUMMARIES.get(path, scope) if is_trusted else _summarize(path, scope)
+    return None if any(os.path.lexists(path + suffix) for suffix in _COMPILED) else summary
+
+
+def _summarize(path: str, scope: Scope) -> _Summary | None:
+    state, content = disk.read_file(Path(path), scope)
+    if state is None or len(content) > MAX_FILE_BYTES:
+        return None
+    return _Summary(state.is_pem, frozenset(find_paths(extract_settings(state, content))) or _NO_PATHS)
+
+
+_SUMMARIES = FileCache(_summarize)
+
+
+def _list_further_links(path: str, links: LinkResolver) -> list[str]:
+    """Return the links that the kernel follows for a path that is a link, unless that is the only one."""
+    try:
+        text = os.readlink(path)  # noqa: PTH115 (Path is slower)
+    except OSError:
+        return []
+    directory = path.rpartition("/")[0]
+    is_direct = links.resolve_directory(directory)[0] == directory and (
+        os.path.normpath(os.path.join(directory, text)) == links.resolve(path)[0]  # noqa: PTH118
+    )
+    return [] if is_direct else [str(link.path) for link in links_of(Path(path))]
 
 
 def extract_settings(state: FileState | None, content: bytes) -> bytes:

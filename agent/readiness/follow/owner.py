@@ -40,7 +40,7 @@ from agent.system.blocking import DiskRunner
 from recovery_kits.contract import Run
 from recovery_kits.systemd.unit import QUERY_ERRORS, query_unit
 
-DISK_TIMEOUT_S = 10.0
+DISK_TIMEOUT_S = TIMEOUT_S - 5  # A survey reads all compared files.
 DISCOVERY_TTL_S = 3_600.0  # A new package or unit can add files without a change to the known ones.
 _DATABASE_KITS = frozenset({"postgresql", "mariadb", "mysql"})
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from agent.executor.starts.data_placement import links_of, resolve
 
-MAX_DIRECTORIES = 10_000
+MAX_DIRECTORIES = 50_000
 
 
 class Placements:

@@ -32,6 +32,7 @@ from recovery_kits.linux.connections import DynamicAddresses
 
 SETTLE_S = 3.0  # An application may exit a moment after it has started with bad settings.
 # A reload does not read these files, which define the unit and its environment.
+_ISSUED = ("/etc/letsencrypt/live/", "/etc/letsencrypt/archive/")
 _READ_AT_START = re.compile(
     r"/etc/(systemd|default|sysconfig|init\.d)/.*|.*/(environment|envvars|pg_ctl\.conf)|.*\.env"
 )
@@ -130,7 +131,8 @@ async def find_package_versions(
     packages: PackageDatabase, coverage: Coverage, instances: Iterable[loads.Instance]
 ) -> dict[str, str]:
     """Return the versions of the packages of the settings in `coverage` and of the instances' programs."""
-    paths = {*coverage.covered, *coverage.offered}
+    # No package has certbot's files, of which there may be too many for one query.
+    paths = {path for path in (*coverage.covered, *coverage.offered) if not path.startswith(_ISSUED)}
     for instance in instances:
         if instance.main_pid:
             with suppress(OSError):  # The process has exited, which the proof notices.

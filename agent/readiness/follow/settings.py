@@ -13,13 +13,15 @@ import os
 import re
 import stat
 from pathlib import Path
+from typing import NamedTuple
 
-from agent.readiness.comparison.file_facts import FileKind, read_facts
+from agent.readiness.comparison.file_cache import FileCache
+from agent.readiness.comparison.file_facts import NO_EXCLUSIONS, FileKind, read_facts
 from agent.readiness.comparison.fingerprint import is_credential
 from agent.readiness.comparison.scope import (
+    LinkResolver,
     Scope,
     always_differs,
-    has_trusted_links,
     is_distributed,
     is_host_wide,
     is_named_like_settings,
@@ -34,25 +36,47 @@ _FOREIGN_DIRECTORIES = re.compile(r".*/(\.[^/]*|kagemusha|ca-certificates|ca-tru
 _CODE_MODE = stat.S_IXUSR | stat.S_IXGRP | stat.S_IXOTH | stat.S_ISUID | stat.S_ISGID
 
 
-def is_setting(path: Path, scope: Scope, etc: Path) -> bool:
+class _Contents(NamedTuple):
+    """The facts about a regular file that decide whether it is a setting."""
+
+    is_secret: bool
+    is_program: bool  # It is a script or an executable, whatever its mode.
+    is_plain: bool  # It is text, and its mode lets nobody run it.
+
+
+def is_setting(path: Path, scope: Scope, etc: Path, links: LinkResolver | None = None) -> bool:
     """Return whether a file, or a link of root to one, holds an application's settings or credentials."""
+    target, is_trusted = (links or LinkResolver()).resolve(str(path))
     try:
-        real = path.resolve(strict=True)
-        facts = read_facts(real)
-        if facts.kind is not FileKind.REGULAR or not has_trusted_links(path):
+        contents = _CONTENTS.get(target, NO_EXCLUSIONS) if is_trusted else None
+        if contents is None or scope.is_on_storage(str(path), target):
             return False
-        is_secret = is_credential(real) or bool(_KEY_STORE.fullmatch(real.name))
-        if any(_is_excluded(name, scope, etc, is_secret=is_secret) for name in {path, real}):
+        real = Path(target)
+        if any(_is_excluded(name, scope, etc, is_secret=contents.is_secret) for name in {path, real}):
             return False
-        if is_secret:  # Keys and certificates often have a careless mode, but are no scripts.
-            return not (facts.head.startswith((b"#!", b"\x7fELF")) or is_named_like_code(real.name))
-        if facts.mode & _CODE_MODE or facts.head.startswith(b"#!") or b"\0" in facts.head:
+        if contents.is_secret:  # Keys and certificates often have a careless mode, but are no scripts.
+            return not (contents.is_program or is_named_like_code(real.name))
+        if contents.is_program or not contents.is_plain:
             return False
         if real.is_relative_to(etc):
             return not is_named_like_code(real.name) or bool(_SCRIPTED_SETTINGS.fullmatch(real.name))
-        return is_named_like_settings(str(real)) and _is_privileged(real.stat().st_uid)
-    except (OSError, RuntimeError):  # Before Python 3.13, a loop of links raises RuntimeError.
+        return is_named_like_settings(target) and _is_privileged(real.stat().st_uid)
+    except OSError:
         return False
+
+
+def _read_contents(path: str, _scope: Scope) -> _Contents | None:
+    facts = read_facts(path)
+    if facts.kind is not FileKind.REGULAR:
+        return None
+    return _Contents(
+        is_secret=bool(_KEY_STORE.fullmatch(path)) or is_credential(Path(path)),
+        is_program=facts.head.startswith((b"#!", b"\x7fELF")),
+        is_plain=not (facts.mode & _CODE_MODE or b"\0" in facts.head),
+    )
+
+
+_CONTENTS = FileCache(_read_contents)
 
 
 def may_select(naming: Path, named: Path) -> bool:
@@ -74,12 +98,13 @@ def may_select(naming: Path, named: Path) -> bool:
 
 def _is_excluded(path: Path, scope: Scope, etc: Path, *, is_secret: bool) -> bool:
     name = str(path)
-    if always_differs(path) or is_distributed(name) or scope.accepts(name) or scope.moves(path):
+    if always_differs(name) or is_distributed(name) or scope.accepts(name):
         return True
     if _FOREIGN_DIRECTORIES.fullmatch(name):
         return True
-    is_hosts = path.is_relative_to(etc) and is_host_wide(path)
-    return is_hosts and not (is_secret and _CREDENTIAL_DIRECTORIES.fullmatch(name))
+    if is_secret and _CREDENTIAL_DIRECTORIES.fullmatch(name):
+        return False
+    return path.is_relative_to(etc) and is_host_wide(path)
 
 
 def _is_privileged(uid: int) -> bool:

@@ -8,10 +8,12 @@ from starlette.responses import Response
 
 from agent.api.requests.files import FileReport, FileRequest
 from agent.api.requests.follow import Preview, PreviewRequest
-from agent.api.transport.responses import MAX_HOST_BODY_BYTES, decode, read_body, to_json
+from agent.api.transport.responses import decode, read_body, to_json
 from agent.core.ids import NodeId
 from agent.readiness.files.service import ConfigFiles
 from agent.server.openapi import Operation, post
+
+MAX_PREVIEW_BYTES = 8 << 20  # The request lists up to 50,000 paths, which the agent compresses for the peer.
 
 
 class FileBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -50,6 +52,6 @@ class FileEndpoints:
 
     async def preview(self, request: Request) -> Response:
         """Have a node answer a request about its settings, and respond with its preview."""
-        content = await read_body(request, MAX_HOST_BODY_BYTES)
+        content = await read_body(request, MAX_PREVIEW_BYTES)
         body = decode(content, PreviewBody, 'send {"node": "NODE", "request": {"entries": […]}}')
         return to_json(await self._files.preview.submit(NodeId(body.node), body.request))

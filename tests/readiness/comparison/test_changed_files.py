@@ -27,7 +27,7 @@ async def compare_changed(file: Path, *, held: Held | None = None) -> list[Findi
     await asyncio.to_thread(file.write_text, "new")
     needs = OwnerNeeds([], {}, 0, await facts.tree_fingerprints(trees, Scope()))
     await asyncio.to_thread(file.write_text, "")
-    collector = Mock(trees=lambda _: trees, scope=lambda _: Scope())
+    collector = Mock(trees=lambda _: trees, scope=lambda _: Scope(), is_only_declared=lambda *_: False)
     collector.find_copies = AsyncMock(return_value=Copies())
     node = SimpleNamespace(state=SimpleNamespace(me="b"))
     history = Mock(compare_if_new=AsyncMock(return_value={str(file): Mock(change=Change.OWNER)}))

@@ -6,6 +6,7 @@ import hashlib
 import os
 import subprocess
 from collections import defaultdict
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
@@ -106,10 +107,10 @@ def test_masked_unit_is_excused_if_a_script_may_unmask_it(monkeypatch: pytest.Mo
 
 def test_compared_directory_includes_the_host_certificate_as_in_0_4_0(monkeypatch) -> None:
     path = Path("/etc/pki/tls/certs/localhost.crt")
+    child = Mock(path=str(path), is_symlink=lambda: False, is_file=lambda: True)
     with monkeypatch.context() as patch:
-        patch.setattr(Path, "iterdir", lambda _: [path])
+        patch.setattr(scope.os, "scandir", lambda _: nullcontext([child]))
         patch.setattr(Path, "is_dir", lambda entry: entry == path.parent)
-        patch.setattr(Path, "is_file", lambda entry: entry == path)
         found = Scope().expand([path.with_name("**")])
     assert found == [str(path)]
     assert scope.always_differs(path)

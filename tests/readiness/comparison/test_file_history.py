@@ -32,10 +32,11 @@ class Nodes:
     def __init__(self, home):
         self.home = home
         self.register = SimpleNamespace(owner="a", previous=None)
-        self.peers = {name: SimpleNamespace(incarnation=1) for name in "abc"}
+        self.peers = {name: SimpleNamespace(incarnation=1, vocabulary=8) for name in "abc"}
         self.handlers = {}
         self.histories = {}
         self.calls = 0
+        self.listed = 0
         for name in "abc":
             (home / name).mkdir()
             self.write(name, "old")
@@ -44,13 +45,16 @@ class Nodes:
     def restart(self, name):
         async def call(peer, method, request):
             self.calls += 1
-            return await self.handlers[peer](method.request.decode(method.request.encode(request)))
+            self.listed += len(request.files) if method is history.EXCHANGE else 0
+            return await self.handlers[peer, method.topic](
+                method.request.decode(method.request.encode(request))
+            )
 
         state = SimpleNamespace(me=name, peers=self.peers)
         authority = SimpleNamespace(register=lambda _name: self.register)
         context = SimpleNamespace(machines={"app": None}, authority=authority, state=state)
         rpc = SimpleNamespace(
-            call=call, register=lambda _method, handle: self.handlers.update({name: handle})
+            call=call, register=lambda method, handle: self.handlers.update({(name, method.topic): handle})
         )
         node = SimpleNamespace(state=state, context=context)
         scope = RootedScope(root=self.home / name)
@@ -197,3 +201,35 @@ async def test_unchanged_files_cost_no_further_request(nodes):
     for states in ("same", "same", "same", "changed"):
         await nodes.histories["b"].compare_if_new("a", "app", [FILE], caller="check", states=states)
     assert nodes.calls == 2
+
+
+@pytest.mark.parametrize("version", [7, 8])
+@on_loop
+async def test_long_list_is_exchanged_in_pages_and_then_only_where_it_differs(nodes, monkeypatch, version):
+    monkeypatch.setattr(history, "PATHS_PER_REQUEST", 50)
+    monkeypatch.setattr(history.list_digests, "ENTRIES_PER_BUCKET", 4)
+    nodes.peers["a"].vocabulary = version
+    paths = [f"/site{number}" for number in range(120)]
+    for name in "ab":
+        for path in paths:
+            (nodes.home / name / path[1:]).write_text("old")
+    standby = nodes.histories["b"]
+    assert (await standby.compare("a", "app", paths), nodes.listed) == ({}, 120)
+    nodes.listed = 0
+    assert (await standby.compare("a", "app", paths), nodes.listed) == ({}, 0 if version == 8 else 120)
+    nodes.listed = 0
+    nodes.write("a", "new", paths[-1])
+    nodes.write("b", "edited", paths[0])
+    verdicts = await standby.compare("a", "app", paths)
+    assert {path: found.change for path, found in verdicts.items()} == {
+        paths[-1]: Change.OWNER,
+        paths[0]: Change.STANDBY,
+    }
+    assert (nodes.listed < 30) is (version == 8)
+
+
+@on_loop
+async def test_more_files_than_the_history_can_record_are_an_error(nodes, monkeypatch):
+    monkeypatch.setattr(history, "MAX_RECORDS", 2)
+    with pytest.raises(OSError, match="more than 2 files"):
+        await nodes.histories["b"].compare("a", "app", ["/1", "/2", "/3"])

@@ -45,7 +45,7 @@ from agent.readiness import checker as readiness
 from agent.readiness import known_shortfalls, service_records
 from agent.readiness import records as readiness_records
 from agent.readiness.comparison import needs
-from agent.readiness.comparison.history import History, Sides
+from agent.readiness.comparison.history import DifferingBuckets, History, Sides
 from agent.readiness.comparison.selinux_settings import Settings
 from agent.readiness.comparison.upgrades import OriginQuery, Origins
 from agent.readiness.essentials import owner as essentials
@@ -204,6 +204,8 @@ FORMATS: dict[str, Any] = {
     "file-content response": FileContent,
     "file-return request": ReturnedFile,
     "file-return response": FileReport,
+    "file-digests request": tuple[str, list[str]],
+    "file-digests response": DifferingBuckets,
     "file-versions request": Sides,
     "file-versions response": Sides,
     "file-history/NAME.json": History,
@@ -211,6 +213,8 @@ FORMATS: dict[str, Any] = {
     "follow-list response": following.Listing,
     "follow-proof request": following.Query,
     "follow-proof response": following.Proof,
+    "follow-reliance request": following.Query,
+    "follow-reliance response": following.Proof,
     "follow-now request": str,
     "follow-file request": following.Query,
     "follow-file response": FileContent,
@@ -238,6 +242,9 @@ FORMATS: dict[str, Any] = {
     "stop-bystanders response": list[Bystander],
     "stop-obstacles request": list[str],
     "stop-obstacles response": list[stop_obstacles.Obstacle],
+    "reply-part request": tuple[str, int],
+    "takeover-changes request": needs.ChangesRequest,
+    "takeover-changes response": needs.Changes,
     "takeover-needs request": str,
     "takeover-needs response": needs.OwnerNeeds,
     "topology response": topology.NodeFacts,

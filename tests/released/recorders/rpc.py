@@ -76,6 +76,7 @@ def special_bodies() -> dict[str, bytes]:
         "explain request": b"groupware",
         "need-vote request": b"db-02",
         "need-vote response": VoteNeed.NEEDS_IT.value,
+        "reply-part response": b"a part of a reply",
         "state response": zlib.compress(encode_sample("state response"), level=1),
         "stop-with request": b"db-02",
     }
