@@ -44,7 +44,7 @@ async def test_code_that_the_owner_cannot_compare_is_unknown_and_holds_settings(
 async def test_code_that_times_out_on_the_standby_is_unknown(tmp_path):
     check = standby(UNIT)
     check._rpc.call = AsyncMock(return_value=owner.Essentials(code=[(code.CodeTree(str(tmp_path)), "1")]))
-    check._host.total_digest = AsyncMock(side_effect=TimeoutError(110, "the disk did not respond"))
+    check._host.total_digests = AsyncMock(side_effect=TimeoutError(110, "the disk did not respond"))
     assert find_doubts(await check.check("a", "app", NEEDS, is_fresh=True))
 
 

@@ -137,7 +137,7 @@ class NeedsCollector:
         self._disk = DiskRunner(SCAN_TIMEOUT_S)
         self._deployments = dict[str, Deployment]()
         self._notes: Mapping[HierarchyId, Sequence[Finding]] = {}
-        self._served = dict[str, tuple[float, list[Same]]]()
+        self._served = dict[str, tuple[float, list[Same]]]()  # with the time of expiry
         # Returns the files of a hierarchy that have been the same on two nodes. The history replaces it.
         self.list_agreed: Callable[[HierarchyId], Awaitable[Collection[str]]] = lambda _: asyncio.sleep(0, ())
         self._read_backups = dict[str, list[str]]()
@@ -231,7 +231,7 @@ class NeedsCollector:
 
     async def compared_items(self, name: str) -> list[Same]:
         """Return, on the owner, the single items that the standbys compare."""
-        if name not in self._served or time.monotonic() - self._served[name][0] > ITEMS_TTL_S:
+        if name not in self._served or time.monotonic() > self._served[name][0]:
             await self._collect(name)
         return self._served[name][1]
 
@@ -302,7 +302,9 @@ class NeedsCollector:
         items += [(about, item) for about, (_, kit_items) in collected.items() for item in kit_items]
         scope, fingerprints, tree_files = self.scope(name), list[Fingerprint](), None
         items = [(about, item) for about, item in items if not scope.accepts(item.name)]
-        self._served[name] = time.monotonic(), [item for _, item in items]
+        began_s = time.monotonic()
+        served = [item for _, item in items]
+        self._served[name] = began_s + ITEMS_TTL_S, served
         deployment = Deployment()
         copies = None
         try:
@@ -316,6 +318,8 @@ class NeedsCollector:
         except OSError as error:
             expectations[COMPARE] = Expectations([unreadable_tree(error, self._node.state.me)])
         self._deployments[name] = deployment
+        # With many files, the standby's next request comes after several passes of its own.
+        self._served[name] = began_s + ITEMS_TTL_S + 6 * (time.monotonic() - began_s), served
         known = {item.name for _, item in items} | set(tree_files or ())
         links = [link for link in deployment.links if link.path not in known]
         values = await self._facts.fingerprints((item for _, item in items), scope)

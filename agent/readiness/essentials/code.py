@@ -26,7 +26,7 @@ from agent.system.text import is_nameable
 
 MAX_CODE_FILES = 100_000  # Other files, such as images, do not count.
 MAX_TOTAL_BYTES = 4 << 30
-MAX_CACHED_TREES = 256
+MAX_CACHED_TREES = 10_000
 _CODE = re.compile(
     r".*\.(py|php|inc|rb|erb|p[lm]|[cm]?js|tsx|lua|sh|cgi|[jwe]ar|class|jsp|dll|beam|so[.\d]*)"
 )

@@ -155,20 +155,34 @@ class HostEssentials:
 
         def find_served() -> list[Path]:
             settings = [path for path in (*files, *scope.expand(trees)) if path.startswith("/etc/")]
-            return [path for path in find_served_directories(settings) if not scope.moves(path)]
+            served = dict[Path, None]()
+            for path in find_served_directories(settings):  # A directory precedes those below it.
+                is_covered = any(parent in served for parent in path.parents)
+                if not (is_covered or scope.moves(path) or selects([*entries, *trees], path)):
+                    served[path] = None
+            return [path / TREE for path in served]
 
-        for directory in await self.disk.run(find_served):
-            if not selects([*entries, *trees], directory):
-                entries.append(directory / TREE)
-        return entries
+        return entries + await self.disk.run(find_served)
 
-    async def total_digest(self, name: str, tree: CodeTree) -> str:
-        """Return one digest of the unpackaged code in a directory. May raise one of `QUERY_ERRORS`."""
-        packaged = await self.packaged_files(tree.root)
-        return await self.disk.run(partial(self._digests.total, tree, self._needs.scope(name), packaged))
+    async def total_digests(self, name: str, trees: Sequence[CodeTree]) -> dict[CodeTree, str | OSError]:
+        """Return one digest of the unpackaged code in each directory, or the error that has prevented it.
+
+        Raise one of `QUERY_ERRORS` if all of them fail.
+        """
+        owned = await self._packages.all_owners([tree.root for tree in trees])
+        packaged = {root: await self.packaged_files(root) for root in owned}
+        scope = self._needs.scope(name)
+
+        def compute(tree: CodeTree) -> str | OSError:
+            try:
+                return self._digests.total(tree, scope, packaged.get(tree.root, ()))
+            except OSError as error:
+                return error
+
+        return await self.disk.run(lambda: {tree: compute(tree) for tree in trees})
 
     async def file_digests(self, name: str, tree: CodeTree) -> dict[str, str]:
-        """Return the digest of each file that `total_digest` covers. May raise one of `QUERY_ERRORS`."""
+        """Return the digest of each file that `total_digests` covers. May raise one of `QUERY_ERRORS`."""
         packaged = await self.packaged_files(tree.root)
         return await self.disk.run(partial(self._digests.by_file, tree, self._needs.scope(name), packaged))
 
@@ -190,24 +204,30 @@ class HostEssentials:
     async def _handle_essentials_request(self, request: EssentialsRequest) -> Essentials:
         name = HierarchyId(request.hierarchy)
         roots = self._storage_roots(name)
-        code = list[tuple[CodeTree, str]]()
-        uncompared = dict[str, str]()
         try:
             units, is_cached = await self._describe_units(name, is_fresh=request.is_fresh)
             accounts = await self.disk.run(partial(self.accounts.of_data, roots))
             await self._packages.refresh()
             entries = await self.code_entries(name)
+            installed = await self._packages.all_owners(
+                [str(entry.parent) for entry in entries if is_distributed(str(entry))]
+            )
+            trees = await self.disk.run(
+                lambda: [
+                    CodeTree(str(entry.parent), find_releases(entry.parent), has_pages=bool(roots))
+                    for entry in entries
+                    if str(entry.parent) not in installed
+                ]
+            )
+            totals = await self.total_digests(name, trees)
         except QUERY_ERRORS as error:
             return Essentials(error=str(error))
-        for entry in entries:
-            try:
-                if is_distributed(str(entry)) and await self._packages.all_owners([str(entry.parent)]):
-                    continue
-                releases = await self.disk.run(partial(find_releases, entry.parent))
-                tree = CodeTree(str(entry.parent), releases, has_pages=bool(roots))
-                code.append((tree, await self.total_digest(name, tree)))
-            except QUERY_ERRORS as error:
-                uncompared[str(entry.parent)] = getattr(error, "strerror", None) or str(error)
+        code = [(tree, total) for tree, total in totals.items() if isinstance(total, str)]
+        uncompared = {
+            tree.root: total.strerror or str(total)
+            for tree, total in totals.items()
+            if isinstance(total, OSError)
+        }
         return Essentials(
             units=units, is_cached=is_cached, accounts=accounts, code=code, uncompared=uncompared
         )

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -118,8 +118,21 @@ class EssentialsCheck:
         essentials = await self._fetch(owner, name, is_fresh=False)
         for root, reason in essentials.uncompared.items():
             raise ValueError(_describe_uncompared(name, root, f"on {owner}, {reason}"))
-        found = [await self._find_differing(owner, name, tree, digest) for tree, digest in essentials.code]
-        return [path for differing in found for path in differing]
+        paths = list[str]()
+        for tree, digest, total in await self._add_own_totals(name, essentials):
+            if isinstance(total, OSError):
+                raise total
+            paths += await self._find_differing(owner, name, tree, (digest, total))
+        return paths
+
+    async def _add_own_totals(
+        self, name: str, essentials: Essentials
+    ) -> list[tuple[CodeTree, str, str | OSError]]:
+        """Return each directory of code with the owner's digest, and with this host's digest or error."""
+        if not essentials.code:
+            return []
+        ours = await self._host.total_digests(name, [tree for tree, _ in essentials.code])
+        return [(tree, digest, ours[tree]) for tree, digest in essentials.code]
 
     async def _fetch(self, owner: NodeId, name: HierarchyId, *, is_fresh: bool) -> Essentials:
         essentials = await self._rpc.call(owner, GET_ESSENTIALS, EssentialsRequest(name, is_fresh))
@@ -161,13 +174,16 @@ class EssentialsCheck:
                 code_files += await self._host.packaged_files(str(entry.parent)) if is_tree else [str(entry)]
         trees = [tree for tree, _ in essentials.code]
         doubts = Found()
-        for tree in trees:
-            try:
-                code_files += await self._host.disk.run(partial(list_code, tree, scope))
-            except OSError as error:
-                doubts.append(
-                    (USES, doubt(_describe_uncompared(name, tree.root, error.strerror or str(error))))
-                )
+
+        def list_trees() -> Iterator[str]:
+            for tree in trees:
+                try:
+                    yield from list_code(tree, scope)
+                except OSError as error:
+                    reason = error.strerror or str(error)
+                    doubts.append((USES, doubt(_describe_uncompared(name, tree.root, reason))))
+
+        code_files += await self._host.disk.run(lambda: list(list_trees()))
         differing = [self._differing[tree.root][1] for tree in trees if tree.root in self._differing]
         subject = Subject(
             name=name,
@@ -222,9 +238,12 @@ class EssentialsCheck:
         compared = {fact.name for fact in needs.fingerprints} | set(needs.tree_files or ())
         uncompared = {root: f"on {owner}, {reason}" for root, reason in essentials.uncompared.items()}
         findings = list[Finding]()
-        for tree, digest in essentials.code:
+        await self._packages.refresh()
+        for tree, digest, total in await self._add_own_totals(name, essentials):
             try:
-                differing = await self._find_differing(owner, name, tree, digest)
+                if isinstance(total, OSError):
+                    raise total
+                differing = await self._find_differing(owner, name, tree, (digest, total))
             except OSError as error:
                 uncompared[tree.root] = error.strerror or str(error)
                 continue
@@ -233,9 +252,10 @@ class EssentialsCheck:
         findings += [doubt(_describe_uncompared(name, root, reason)) for root, reason in uncompared.items()]
         return [(USES, finding) for finding in findings]
 
-    async def _find_differing(self, owner: NodeId, name: str, tree: CodeTree, digest: str) -> dict[str, bool]:
+    async def _find_differing(
+        self, owner: NodeId, name: str, tree: CodeTree, totals: tuple[str, str]
+    ) -> dict[str, bool]:
         """Return the files that differ in a directory of code, each with whether the owner has it."""
-        totals = digest, await self._host.total_digest(name, tree)
         if totals[0] == totals[1]:
             self._differing.pop(tree.root, None)
             return {}
