@@ -215,7 +215,7 @@ class ConfigFiles:
 
     async def _list(self, name: HierarchyId) -> FileReport:
         owner, _ = self._basis(name)
-        needs = await self._context.rpc.call(owner, GET_NEEDS, name)
+        needs = await self._files.needs.fetch(owner, name)
         return FileReport(requirements=await self._files.essentials.describe(owner, name, needs))
 
     async def _test(self, name: HierarchyId, paths: list[str]) -> FileReport:
