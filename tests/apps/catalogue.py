@@ -25,7 +25,6 @@ class Application:
     bare_standby: str | None = None
     units: tuple[str, ...]  # `check` applies to the first one.
     data: tuple[str, ...] = ()  # The directories for `kage protect --data`.
-    accept: tuple[str, ...] = ()  # The paths for `kage protect --accept`.
     port: int
     check: str = "tcp://:{port}"
     initialize: str = ""  # Runs once on the first node, after the units have started.

@@ -1,7 +1,7 @@
 """Configures an application without `kage protect`: by hand, or as the Terraform module does.
 
 Both entrances get the choices that the operator gives to `kage protect` as options: the data, the health
-check, the accepted paths and the address. They get nothing that the command finds out by itself.
+check and the address. They get nothing that the command finds out by itself.
 """
 
 from __future__ import annotations
@@ -87,8 +87,6 @@ def configure(site: Site, entrance: str) -> str:
     """Move the data to the shared storage, apply the hierarchy, and return the tag of its address."""
     application = site.application
     hierarchy = WRITERS[entrance](application)
-    if application.accept:
-        hierarchy["may_differ"] = list(application.accept)
     directories = _list_data(application)
     for node in _NODES:
         site.require(node, f"systemctl stop {site.units}")

@@ -199,7 +199,6 @@ class Site:
         """Run `kage protect` for an application, with further options."""
         words = [f"{unit}.service" for unit in application.units]
         words += [f"--data {directory}" for directory in application.data]
-        words += [f"--accept {path}" for path in application.accept]
         words += [f"--check {application.check.format(port=application.port)}"] if application.check else []
         words += ["--follow"] if application.bare_standby is not None else []
         words += [f"--name {name} --mirror /dev/none --vip {virtual_ip} --yes", *more]
