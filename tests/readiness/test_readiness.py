@@ -231,7 +231,8 @@ async def test_mismatch_and_its_resolution_are_each_reported_once(
     [
         (Same("program", "/bin/true"), True),
         (Same("user", "root"), True),
-        (Same("file", "/proc/version"), False),  # On a separate filesystem, like a protected one.
+        (Same("file", "/proc/version"), True),  # No resource mounts this separate filesystem.
+        (Same("file", "/etc/passwd"), False),
     ],
 )
 @on_loop
@@ -246,6 +247,7 @@ async def test_missing_dependency_is_tolerated_only_on_protected_filesystem(
 
     monkeypatch.setattr(GenericKit, "relies_on", relies_on)
     monkeypatch.setattr(module, "unavailable_parts", lambda *_: {"files"})
+    monkeypatch.setattr("agent.readiness.comparison.needs.list_moving_directories", lambda _: [Path("/etc")])
     async with pair(tmp_path) as (_, standby):
         monkeypatch.setattr(standby.readiness.application_files.facts, "fingerprints", nothing_here)
         found = await check_now(standby)

@@ -19,7 +19,6 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
-from agent.executor.starts.data_placement import is_on_system_disk
 from agent.readiness.comparison import file_rules
 from agent.readiness.comparison.file_cache import FileCache
 from agent.readiness.comparison.file_facts import NO_EXCLUSIONS, Detail, FileFacts, FileKind, read_facts
@@ -69,14 +68,13 @@ class HostFacts:
             lambda: {path: _TREE_FINGERPRINTS.get(path, scope) for path in scope.expand(entries)}
         )
 
-    async def is_host_local(self, item: Same) -> bool:
-        """Return whether an item certainly belongs to this host, not to a disk that moves on failover."""
-        if item.kind in {"user", "group", "locale"}:
-            return True
+    async def select_moving(self, names: Iterable[str], scope: Scope) -> set[str]:
+        """Return the paths among `names` that lead to storage that follows the service, if that is known."""
+        paths = [name for name in names if name.startswith("/")]
         try:
-            return await self._in_thread(lambda: is_on_system_disk(Path(item.name)))
+            return await self._in_thread(lambda: {path for path in paths if scope.moves(Path(path))})
         except OSError:
-            return False
+            return set()
 
     async def _in_thread(self, work: Callable[[], T]) -> T:
         async with self._slots:

@@ -25,12 +25,13 @@ from agent.readiness.comparison.discovery import find_declared
 from agent.readiness.comparison.fingerprint import HostFacts
 from agent.readiness.comparison.hazards import Hazard, HazardSearches, find_hazards
 from agent.readiness.comparison.links import DeployedLink, Deployment, compare_links, find_deployment
+from agent.readiness.comparison.moving import list_moving_directories
 from agent.readiness.comparison.scope import SCAN_TIMEOUT_S, TREE, Scope, selects
 from agent.readiness.comparison.selinux import SelinuxCheck
 from agent.readiness.comparison.spares import Copies, find_copies
 from agent.readiness.comparison.usage import is_required
 from agent.system.blocking import DiskRunner
-from recovery_kits.contract import Finding, Kit, ProvidesStorage, Run, Same, VerifiesTakeover
+from recovery_kits.contract import Finding, Kit, Run, Same, VerifiesTakeover
 from recovery_kits.systemd.unit import QUERY_ERRORS
 
 NEEDS_TIMEOUT_S = KIT_TIMEOUT_S + 10.0  # the time for the owner to return all that a standby needs
@@ -168,7 +169,7 @@ class NeedsCollector:
 
     def scope(self, name: str) -> Scope:
         """Return what the comparison of a hierarchy's files excludes."""
-        moving = [kit.storage().root for kit in self._kits().values() if isinstance(kit, ProvidesStorage)]
+        moving = list(list_moving_directories(self._kits().values()))
         return Scope(self._may_differ(HierarchyId(name)), moving)
 
     def declared(self, name: HierarchyId) -> Sequence[Path]:
@@ -323,12 +324,11 @@ class NeedsCollector:
         known = {item.name for _, item in items} | set(tree_files or ())
         links = [link for link in deployment.links if link.path not in known]
         values = await self._facts.fingerprints((item for _, item in items), scope)
+        moving = await self._facts.select_moving([item.name for _, item in items], scope)
         for about, item in items:
             if item in values:
-                # The items of a kit that verifies its takeover are known not to move with the service.
-                stays = isinstance(kits.get(Tag(about)), VerifiesTakeover) or await self._facts.is_host_local(
-                    item
-                )
+                # A kit that verifies its takeover lists only what stays, such as a link to its data.
+                stays = isinstance(kits.get(Tag(about)), VerifiesTakeover) or item.name not in moving
                 fingerprints.append(Fingerprint(about, item.kind, item.name, values[item], stays))
             else:
                 finding = doubt(f"cannot read the {item.kind} {item.name} on {self._node.state.me}")
