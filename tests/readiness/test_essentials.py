@@ -228,6 +228,11 @@ async def test_program_that_a_unit_names_without_its_directory_is_located(tmp_pa
     ]
 
 
+def test_program_behind_a_launcher_is_an_origin_of_the_units_packages():
+    needs = units.describe_unit("web", "web.service", defaultdict(str), [os.getpid()], scope=Scope())
+    assert os.path.realpath("/proc/self/exe") in needs.origins
+
+
 def test_unit_needs_a_program_with_spaces_but_no_optional_one(monkeypatch):
     monkeypatch.setattr(units, "_belongs_to_host", lambda *_: True)
     start = "{ path=%s ; argv[]=app ; ignore_errors=%s ; pid=0 }"

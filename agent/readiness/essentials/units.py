@@ -86,7 +86,7 @@ def describe_unit(
     pids = [pid for pid in pids if shares_root(pid)]
     uids = {uid for pid in pids for uid in _read_uid(pid)}
 
-    started = min((at for pid in pids for at in _read_start_time(pid)), default=0.0)
+    started, oldest = min(((at, pid) for pid in pids for at in _read_start_time(pid)), default=(0.0, 0))
 
     def on_host(paths: Collection[str]) -> list[str]:
         return sorted(path for path in set(paths) if is_on_host and _belongs_to_host(path, scope))
@@ -103,7 +103,12 @@ def describe_unit(
     return UnitNeeds(
         tag=tag,
         unit=unit,
-        origins=[properties["FragmentPath"], properties["SourcePath"], *main_programs],
+        origins=[
+            properties["FragmentPath"],
+            properties["SourcePath"],
+            *main_programs,
+            *_read_program(oldest),
+        ],
         programs=on_host(programs),
         libraries=on_host(
             [path for pid in pids for path in _loaded_code(pid, started) if path not in programs]
@@ -159,6 +164,12 @@ def _user_name(uid: int) -> Iterator[str]:
 def _read_start_time(pid: int) -> Iterator[float]:
     with suppress(OSError):
         yield procfs.read_start_time(pid)
+
+
+def _read_program(pid: int) -> Iterator[str]:
+    """Yield the program of a process, which a launcher such as pg_ctlcluster hides from `ExecStart`."""
+    with suppress(OSError):
+        yield from filter(is_nameable, [procfs.resolve_link(pid, "exe").path] if pid else [])
 
 
 def _loaded_code(pid: int, started: float) -> Iterator[str]:
