@@ -20,7 +20,15 @@ from tests.lab.leg_images import read_image
 from tests.lab.mirror_creation import create
 from tests.machines.machine import WaitTimeoutError
 from tests.machines.records import RecordWriter, missing
-from tests.machines.reference import CLIENTS, HIERARCHY, NODES, PORT, RESOURCE, VIRTUAL_ADDRESS
+from tests.machines.reference import (
+    CLIENTS,
+    HIERARCHY,
+    NODES,
+    PORT,
+    RESOURCE,
+    UNVERIFIED_PATHS,
+    VIRTUAL_ADDRESS,
+)
 from tests.machines.settings import Settings
 
 TAG, DATA = "mirror-dir1", "/mnt/DIR1/cyde.data"
@@ -32,6 +40,7 @@ CHUNK_BYTES = 65_536
 _SUPERBLOCK_AT, _DATA_OFFSET_AT, _SIZE_AT = 4_096, 128, 80
 RESYNC_LIMIT = 6_000_000  # In bytes per second. An unthrottled resync starves an emulated guest.
 SETTINGS: Settings = {
+    UNVERIFIED_PATHS: None,
     f"{RESOURCE}.fs-dir1.device": "/dev/md/dir1",
     f"{RESOURCE}.fs-dir1.options": "defaults",
     f"{RESOURCE}.fs-dir1.depends_on": (TAG,),

@@ -45,6 +45,7 @@ STATE = "/mnt/disk/state"
 RUNTIME = "/run/kagemusha"
 
 RESOURCE = f"hierarchy.{HIERARCHY}.resource"
+UNVERIFIED_PATHS = f"hierarchy.{HIERARCHY}.unverified_paths"
 WITHOUT_QUORUM: Settings = {"cluster.quorum": "none", "arbiter": None}
 # An NFS server needs its own kernel and a root that it can export; see tests/lab/test_exports.py.
 NO_NFS: Settings = {f"{RESOURCE}.nfs-dir1": None, f"{RESOURCE}.ip-vip.depends_on": ("cyss_cbgrn",)}
@@ -60,6 +61,7 @@ SETTINGS: Settings = {
     f"{RESOURCE}.fs-dir1.options": "bind",
     f"{RESOURCE}.fs-dir1.depends_on": (),
     f"{RESOURCE}.mirror-dir1": None,  # A mirror needs one kernel per node; see tests/lab.
+    UNVERIFIED_PATHS: ("/mnt/DIR1",),  # Each node has its own directory instead of the mirror.
 }
 
 

@@ -10,15 +10,16 @@ from agent.api.reports import EventView
 from tests.cluster.cluster import GRANT_MS, MARGIN_MS, RESOURCE, TIMEOUT_S, Cluster, now_ms
 from tests.cluster.reconfig.test_rolling_upgrade import assert_no_disruption, switch_over, versions
 from tests.machines.lab import HIERARCHY, NODES
-from tests.machines.reference import RUNTIME, environment
+from tests.machines.reference import RUNTIME, UNVERIFIED_PATHS, environment
 from tests.machines.settings import Settings
 from tests.released.checkout import RELEASED, release_environment
 from tests.support.suites import newest_in_ci
 
 pytestmark = pytest.mark.cluster
 
-# Agents before 0.3.0 read only the original spellings of keys, and the example uses the preferred ones.
+# Agents before 0.3.0 read only the original keys and their spellings, and the example uses later ones.
 ORIGINAL_SPELLINGS: Settings = {
+    UNVERIFIED_PATHS: None,
     f"{RESOURCE}.cyde_5_0.timeouts": None,
     f"{RESOURCE}.cyde_5_0.limits": {
         "restore": "60s",
