@@ -16,6 +16,7 @@ from tests.cluster.conftest import ClusterCache
 from tests.cluster.servers import POSTGRESQL
 from tests.machines.lab import NODES, VIRTUAL_ADDRESS
 from tests.machines.machine import CommandFailedError
+from tests.machines.reference import UNVERIFIED_PATHS
 from tests.support.capabilities import ROOT, installed, needs
 from tests.support.logs import LOGS
 
@@ -110,6 +111,7 @@ def database(kept: ClusterCache, request: pytest.FixtureRequest) -> Iterator[Clu
             f"{RESOURCE}.cyde_5_0": None,
             f"{RESOURCE}.cyss_cbgrn": None,
             f"{RESOURCE}.fs-dir1.device": SHARED,
+            UNVERIFIED_PATHS: None,
             f"{RESOURCE}.db": {"kit": "postgresql", "data": DATA, "depends_on": ["fs-dir1"]},
             f"{RESOURCE}.ip-vip.depends_on": ["db"],
         }
