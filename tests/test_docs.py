@@ -95,13 +95,14 @@ TESTS = {path.stem for path in ROOT.glob("tests/**/test_*.py")} | {
     for path in ROOT.glob("tests/**/test_*.py")
     for name in re.findall(r"^(?:async )?def (test_\w+)", path.read_text(), re.MULTILINE)
 }
-BACKUP_KEYS = ("test_every", "test_command")  # These keys only look like the names of tests.
+# These keys, a field of the demo's report and an example of a user's file only look like names of tests.
+OTHER_NAMES = ("test_every", "test_command", "test_passed", "test_orders")
 
 
 def test_tests_named_in_documentation_exist() -> None:
     named = {(path.name, name) for path in DOCUMENTS for name in TEST_NAME_PATTERN.findall(path.read_text())}
     assert named
-    assert sorted(each for each in named if each[1] not in {*TESTS, *BACKUP_KEYS}) == []
+    assert sorted(each for each in named if each[1] not in {*TESTS, *OTHER_NAMES}) == []
 
 
 def test_every_threat_model_claim_names_a_test() -> None:

@@ -46,10 +46,10 @@ from agent.executor.starts.takeover import Expectations, TakeoverVerifier
 from agent.i18n import in_english
 from agent.readiness.application_files import ApplicationFiles
 from agent.readiness.comparison.fingerprint import days_left
-from agent.readiness.comparison.hazards import find_hazards
 from agent.readiness.comparison.needs import COMPARE, Kits, OwnerNeeds, doubt
 from agent.readiness.comparison.selinux import SELINUX
 from agent.readiness.findings import describe_with_remedy, sort_findings, to_shortfall
+from agent.readiness.hazards import find_hazards
 from agent.readiness.known_shortfalls import KnownShortfalls
 from agent.readiness.records import ReadinessRecords, Shortfall
 from agent.readiness.schedule import CheckSchedule

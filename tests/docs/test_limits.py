@@ -11,8 +11,8 @@ from agent.comm import reply_parts
 from agent.config import load
 from agent.notify import secretfile
 from agent.process import output
-from agent.readiness import checker
-from agent.readiness.comparison import differences, fingerprint, hazards, host_names, needs, scope, usage
+from agent.readiness import checker, hazards
+from agent.readiness.comparison import differences, fingerprint, host_names, needs, scope, usage
 from agent.readiness.essentials import code, examiner, owner
 from agent.readiness.files import survey, surveyor
 from agent.reconfig import apply

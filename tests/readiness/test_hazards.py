@@ -9,7 +9,7 @@ import pytest
 
 from agent.api.reports.readiness_checks import CheckId, effect_of
 from agent.core.enums import ReadinessState
-from agent.readiness.comparison.hazards import Hazard
+from agent.readiness.hazards import Hazard
 from recovery_kits.contract import Finding
 from tests.readiness.test_readiness import check_now, only_requested_checks, pair  # noqa: F401
 from tests.support.in_process_agent import ME

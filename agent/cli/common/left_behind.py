@@ -13,9 +13,9 @@ from agent.api.reports import StatusReport
 from agent.config.model import Config
 from agent.core.ids import HierarchyId, NodeId
 from agent.executor.factory import KitCreationError, KitFactory
-from agent.readiness.comparison.hazards import find_hazards
 from agent.readiness.comparison.scope import Scope
 from agent.readiness.findings import HAZARD_SEARCH
+from agent.readiness.hazards import find_hazards
 from agent.readiness.left_behind.search import EXAMINED_KITS, DataSearch, Setup
 from recovery_kits.contract import Finding
 

@@ -36,7 +36,8 @@ def require_comparable(subject: Subject) -> None:
         if error.errno == errno.E2BIG:  # The comparison itself reports any other error.
             why = f"{error.filename}: {error.strerror}" if error.filename else str(error.strerror)
             text = Sentence(message("mistake-too-many-files", name=subject.hierarchy, why=why))
-            raise StepError(text, Sentence(message("hint-accept-part"))) from error
+            cli = "replicate a part of the files with --data, or leave it out with --accept DIRECTORY"
+            raise StepError(text, Sentence(message("hint-accept-part"), cli=cli)) from error
 
 
 def _is_file(path: Path) -> bool:

@@ -23,13 +23,13 @@ from agent.decoding import convert
 from agent.executor.starts.takeover import KIT_TIMEOUT_S, Expectations, TakeoverVerifier
 from agent.readiness.comparison.discovery import find_declared
 from agent.readiness.comparison.fingerprint import HostFacts
-from agent.readiness.comparison.hazards import Hazard, HazardSearches, find_hazards
 from agent.readiness.comparison.links import DeployedLink, Deployment, compare_links, find_deployment
 from agent.readiness.comparison.moving import list_moving_directories
 from agent.readiness.comparison.scope import SCAN_TIMEOUT_S, TREE, Scope, selects
 from agent.readiness.comparison.selinux import SelinuxCheck
 from agent.readiness.comparison.spares import Copies, find_copies
 from agent.readiness.comparison.usage import is_required
+from agent.readiness.hazards import Hazard, HazardSearches, find_hazards
 from agent.system.blocking import DiskRunner
 from recovery_kits.contract import Finding, Kit, Run, Same, VerifiesTakeover
 from recovery_kits.systemd.unit import QUERY_ERRORS

@@ -23,9 +23,9 @@ from agent.core.ids import HierarchyId, NodeId
 from agent.core.text.phrases import Phrase, message
 from agent.executor.checks.check_runner import own_finding
 from agent.i18n import in_english
-from agent.readiness.comparison.hazards import Hazard
 from agent.readiness.comparison.packages import PackageDatabase, has_digest, spellings
 from agent.readiness.comparison.scope import Scope
+from agent.readiness.hazards import Hazard
 from agent.readiness.jobs import schedules
 from agent.readiness.jobs.schedules import Job
 from agent.readiness.jobs.trace import HostView, Mention, Subject, Trace, is_shell_script, trace_job

@@ -17,11 +17,11 @@ from agent.core.text.phrases import message
 from agent.executor.checks.check_runner import own_finding
 from agent.executor.starts.data_placement import Placement, StorageMap
 from agent.executor.starts.preflight import predecessors_of
-from agent.readiness.comparison.hazards import SEARCH_TIMEOUT_S, Hazard
 from agent.readiness.comparison.needs import doubt
 from agent.readiness.comparison.scope import Scope
 from agent.readiness.essentials.observations import is_transient
 from agent.readiness.findings import HAZARD_SEARCH
+from agent.readiness.hazards import SEARCH_TIMEOUT_S, Hazard
 from agent.readiness.left_behind.devices import is_absent, is_brought
 from agent.readiness.left_behind.units import LeftBehind, StateSearch
 from agent.system.blocking import DiskRunner
