@@ -8,7 +8,7 @@
 PYTHON := .venv/bin/python
 SEEDS ?= 2000
 HOURS ?= 1
-PYTHON_VERSION = 3.14
+PYTHON_VERSION = 3.11
 unexport PYTHONDONTWRITEBYTECODE # Otherwise, each of the hundreds of test processes would recompile its modules.
 
 help: ## List the targets
@@ -99,7 +99,7 @@ test-mysql: mysql setup-test+slow ## Test the mysql kit against MySQL 8.0 and 8.
 
 # The tests expect their environment in .venv, so another Python needs another clone.
 OTHER = $(CURDIR)/build/python/$(PYTHON_VERSION)
-test-python: python ## Run `make test demo`, or ONLY some tests, on the last commit with conda-forge's PYTHON_VERSION=3.14
+test-python: python ## Run `make test demo`, or ONLY some tests, on the last commit with conda-forge's PYTHON_VERSION=3.11
 	rm -rf "$(OTHER)/clone" && git -c advice.detachedHead=false clone --quiet . "$(OTHER)/clone"
 	cd "$(OTHER)/clone" && ../bin/python requirements/prepare.py lint test && \
 		$(if $(ONLY),$(BY_TEST) -m "quick or slow" $(ONLY),$(MAKE) test demo)

@@ -17,7 +17,15 @@ from packages import audit
 from packages.deb import build_deb
 from packages.papers import sign, write_checksums, write_sbom
 from packages.rpm import build_rpm
-from packages.target import DEBIAN_MACHINES, OWN_PYTHON, ROOT, BuildTarget, call
+from packages.target import (
+    DEBIAN_MACHINES,
+    MIN_PYTHON_MINOR,
+    OWN_PYTHON,
+    ROOT,
+    BuildTarget,
+    call,
+    find_distribution_python,
+)
 from packages.tree import stage
 from packages.wheel import build_sdist, build_wheel, source_date_epoch, wheel_version
 
@@ -30,7 +38,6 @@ class PackageFormat(NamedTuple):
     provider: str
 
 
-MIN_PYTHON_MINOR = 11
 FORMATS = {
     "deb": PackageFormat(build_deb, "dpkg-deb", "dpkg"),
     "rpm": PackageFormat(build_rpm, "rpmbuild", "rpm-build (rpm on Debian)"),
@@ -138,8 +145,8 @@ def _build_parser() -> argparse.ArgumentParser:
         "--python",
         nargs="+",
         type=_parse_python,
-        default=[OWN_PYTHON],
-        help=f"Python versions of the targets, which the build host must also have (default: {OWN_PYTHON})",
+        default=[find_distribution_python()],
+        help="Python versions of the targets, which the build host must have (default: its distribution's)",
     )
     parser.add_argument("--machine", nargs="+", default=[platform.machine()], choices=DEBIAN_MACHINES)
     parser.add_argument(

@@ -13,6 +13,8 @@ from packaging.version import Version
 ROOT = Path(__file__).parents[1]
 COMMAND_TIMEOUT_S = 600  # Per build command. The slowest one downloads 30 MB of wheels.
 OWN_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
+MIN_PYTHON_MINOR = 11
+SYSTEM_PROGRAMS = Path("/usr/bin")
 DEBIAN_MACHINES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
@@ -37,12 +39,29 @@ class BuildTarget:
 
     def find_interpreter(self) -> str:
         """Return the build host's interpreter of the target's Python version, or exit if there is none."""
-        python = sys.executable if self.python == OWN_PYTHON else shutil.which(f"python{self.python}")
+        name = f"python{self.python}"
+        other = shutil.which(name, path=SYSTEM_PROGRAMS) or shutil.which(name)
+        python = sys.executable if self.python == OWN_PYTHON else other
         if python is None:
             raise SystemExit(
                 f"packages: cannot compile the bytecode: install python{self.python} on this host"
             )
         return python
+
+
+def find_distribution_python() -> str:
+    """Return the version of the Python that a package would use on a host like this one.
+
+    That is the distribution's default if it is supported, or else the newest one that it has installed. The
+    Python that runs the build may come from a source on which a package cannot depend.
+    """
+    default = (SYSTEM_PROGRAMS / "python3").resolve().name
+    minors = {
+        path.name: int(path.suffix[1:])
+        for path in SYSTEM_PROGRAMS.glob("python3.[0-9][0-9]")
+        if int(path.suffix[1:]) >= MIN_PYTHON_MINOR
+    }
+    return f"3.{minors.get(default, max(minors.values()))}" if minors else OWN_PYTHON
 
 
 def native_version(version: str) -> str:

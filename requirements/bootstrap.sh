@@ -14,10 +14,10 @@ has() {
 
 find_python() {
     # Use a Python that is newer than the supported ones only if there is no other, because it may lack wheels.
-    for newest in 14 99; do
-        # Prefer the system's Python if it can create virtual environments. It is an optimised build, and other
-        # builds often take 50% longer.
-        for python in /usr/bin/python3 python3 python3.14 python3.13 python3.12 python3.11; do
+    for newest in 15 99; do
+        # Prefer the version of .python-version, and then the system's Python if it can create virtual environments.
+        # That is an optimised build, and other builds often take 50% longer.
+        for python in python3.15 /usr/bin/python3 python3 python3.14 python3.13 python3.12 python3.11; do
             if "$python" -c "import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, $newest))" 2>/dev/null &&
                 { [ "$python" != /usr/bin/python3 ] || "$python" -c 'import ensurepip' 2>/dev/null; }; then
                 echo "$python"

@@ -20,7 +20,7 @@ compile dev.lock pyproject.toml --group dev --constraint requirements/runtime.lo
 for group in build aws lint test browser docs release; do
     compile "$group.lock" --group "$group" --constraint requirements/dev.lock --no-annotate
 done
-echo "uv>=0.13" | compile installer.lock - "$@"
+echo "uv>=0.14" | compile installer.lock - "$@"
 echo "systemd-python>=235" | compile systemd.lock - "$@"
 compile checkov.lock requirements/checkov.in "$@"
 compile ansible.lock requirements/ansible.in "$@"

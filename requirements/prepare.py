@@ -41,7 +41,7 @@ EVERYTHING = "everything"  # The target that `make setup` uses.
 BASE_LOCKS = ("runtime", "build")  # The lock files that every target needs.
 SBIN = ":/usr/local/sbin:/usr/sbin:/sbin"  # These directories are not in every user's PATH.
 PYTHON = f"python{sys.version_info.major}.{sys.version_info.minor}"  # The prefix of its Debian packages.
-NEWEST_PYTHON = (3, 14)  # The lock files have wheels for every version up to this one.
+NEWEST_PYTHON = (3, 15)  # The lock files have wheels for every version up to this one.
 TIMEOUT_S = 900.0
 SYSTEM_CERTIFICATES = Path("/etc/ssl/certs")
 # Maps each of pip's index settings to the environment variables that give uv the same setting.
@@ -286,10 +286,9 @@ def make_venv(venv: Path) -> None:
     """Create a virtual environment and install the locked version of uv with pip, using pip's index
     settings.
     """
-    if (
-        not (venv / "bin/pip").exists()
-        and (result := run((sys.executable, "-m", "venv", str(venv)))).returncode
-    ):
+    # A version manager may link to Python from a home directory, which the tests' other users cannot read.
+    python = os.path.realpath(sys.executable)
+    if not (venv / "bin/pip").exists() and (result := run((python, "-m", "venv", str(venv)))).returncode:
         raise SetupError(f"{sys.executable} failed to create {venv}: {output_tail(result)}")
     if overrides := [name for name in ("target", "prefix", "root") if pip_settings(venv).get(name)]:
         raise SetupError(

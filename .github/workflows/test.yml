@@ -28,5 +28,7 @@ jobs:
         with:
           fetch-depth: 0 # The compatibility tests check out earlier releases.
           persist-credentials: false
-      - run: sudo apt-get update && sudo apt-get install --yes python3-venv
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: make ${{ matrix.target }}

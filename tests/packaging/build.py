@@ -1,4 +1,4 @@
-"""Build the wheel, the staged file tree and the Debian package of the current source tree: `build.py OUT`.
+"""Build the wheel, the staged tree and the Debian package of the current sources: `build.py OUT 3.11`.
 
 `packages` is imported from that source tree, so a released version is packaged by its own code.
 The packaging tests run this script.
@@ -24,12 +24,12 @@ def _first_defined(module: ModuleType, *names: str) -> Any:
     return next(getattr(module, name) for name in names if hasattr(module, name))
 
 
-def main(out: Path) -> None:
-    """Write the wheel, the staged tree and the Debian package to the directory `out`."""
+def main(out: Path, python: str) -> None:
+    """Write the wheel, the staged tree and the Debian package for a version of Python to `out`."""
     epoch = source_date_epoch()
     wheel = build_wheel(out, epoch)
     kind = _first_defined(targets, "BuildTarget", "MachineKind", "Target")
-    target = kind(python=f"{sys.version_info.major}.{sys.version_info.minor}", machine=platform.machine())
+    target = kind(python=python, machine=platform.machine())
     (tree := out / "tree").mkdir()
     stage(tree, wheel, target, epoch)
     version = _first_defined(wheels, "wheel_version", "version_of")(wheel)
@@ -37,4 +37,4 @@ def main(out: Path) -> None:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    main(Path(sys.argv[1]), sys.argv[2])

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from packages.target import ROOT
+from packages.target import ROOT, SYSTEM_PROGRAMS, find_distribution_python
 from tests.released.checkout import require_commit
 
 CACHE_DIR = ROOT / "build/packages"
@@ -81,8 +81,10 @@ def _source_digest() -> str:
 
 
 def _build(source: Path, out: Path) -> None:
-    argv = (sys.executable, str(Path(__file__).with_name("build.py")), str(out))
-    environment = {**os.environ, "PYTHONPATH": str(source)}
+    argv = (sys.executable, str(Path(__file__).with_name("build.py")), str(out), find_distribution_python())
+    # A release searches only PATH for the distribution's Python.
+    path = f"{SYSTEM_PROGRAMS}:{os.environ['PATH']}"
+    environment = {**os.environ, "PYTHONPATH": str(source), "PATH": path}
     done = subprocess.run(
         argv,
         cwd=source,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import platform
 import shutil
-import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,13 +13,13 @@ import pytest
 
 from packages.deb import build_deb
 from packages.rpm import build_rpm
-from packages.target import BuildTarget
+from packages.target import BuildTarget, find_distribution_python
 from packages.wheel import source_date_epoch, wheel_version
 from tests.packaging import build_cache
 from tests.packaging.scratch import ScratchRoot
 from tests.support.capabilities import CLONE, MOUNTS, NAMESPACES, installed, program, require
 
-PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
+PYTHON = find_distribution_python()
 PackageBuilder = Callable[..., Path]
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from packages import __main__ as builder
 from packages.__main__ import main, select_formats
-from packages.target import OWN_PYTHON, ROOT
+from packages.target import OWN_PYTHON, ROOT, find_distribution_python
 from packages.wheel import source_date_epoch
 from requirements import prepare
 
@@ -62,6 +62,18 @@ def test_build_reports_all_missing_prerequisites_at_once(
     assert "install python3.99" in second_python
     assert "SOURCE_DATE_EPOCH=$(date +%s)" in timestamp
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(
+    ("default", "others", "expected"),
+    [("3.11", ["3.15"], "3.11"), ("3.9", ["3.12", "3.14"], "3.14"), ("3.10", [], OWN_PYTHON)],
+)
+def test_package_is_built_for_the_distributions_python(tmp_path, monkeypatch, default, others, expected):
+    for version in (default, *others):
+        (tmp_path / f"python{version}").touch()
+    (tmp_path / "python3").symlink_to(f"python{default}")
+    monkeypatch.setattr("packages.target.SYSTEM_PROGRAMS", tmp_path)
+    assert find_distribution_python() == expected
 
 
 @pytest.mark.parametrize("version", ["python3.13", "3.9", "3.13.5", "313"])

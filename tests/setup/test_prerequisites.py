@@ -133,7 +133,7 @@ def test_outdated_python_is_rejected_with_upgrade_hint(tmp_path: Path, manager: 
 def test_rhel_9_uses_retired_python_only_if_it_has_no_other(tmp_path: Path) -> None:
     host = Host(tmp_path, "dnf", "git", "make", "rpmbuild", release="el9 9.8")
     host.add_python(9)
-    for minor in (11, 12, 14):
+    for minor in (11, 12, 14, 15):
         host.add_python(minor, f"python3.{minor}")
         assert host.set_up("packages").stdout == f"python3.{minor} -B requirements/prepare.py packages\n"
 

@@ -212,7 +212,8 @@ def test_missing_wheel_for_newer_python_is_reported_in_one_line(monkeypatch):
 def test_newest_supported_python_is_the_same_everywhere():
     minor = prepare.NEWEST_PYTHON[1]
     assert f"for newest in {minor} " in (PROJECT / "requirements/bootstrap.sh").read_text()
-    assert f"PYTHON_VERSION = 3.{minor}\n" in (PROJECT / "Makefile").read_text()
+    assert f"for python in python3.{minor} " in (PROJECT / "requirements/bootstrap.sh").read_text()
+    assert (PROJECT / ".python-version").read_text() == f"3.{minor}\n"
     assert f"Python :: 3.{minor}" in (PROJECT / "pyproject.toml").read_text()
 
 

@@ -14,7 +14,7 @@ from tests.support.capabilities import SYSTEMD, installed, require
 from tests.systemd.systemd_container import TIMEOUT_S, SystemdContainer
 
 # The project and its virtual environment may be under a home directory or /tmp, which the unit cannot see.
-PYTHON = Path(f"/usr/bin/python3.{sys.version_info.minor}")
+PYTHON = Path(sys.executable).resolve()
 KAGE = f"""#!/bin/sh
 PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=/run/project:/run/packages exec {PYTHON} -m agent.cli.main "$@"
 """

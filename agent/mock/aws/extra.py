@@ -6,7 +6,7 @@ from importlib import metadata
 
 from agent.mock.errors import MockError
 
-MOTO_VERSION = "5.2.5"  # `server` patches moto's internals, so pyproject.toml pins this version.
+MOTO_VERSION = "5.2.7"  # `server` patches moto's internals, so pyproject.toml pins this version.
 REMEDY = (
     "in the source directory, run `pip install '.[mock]'`. The .deb and the RPM do not include moto, so "
     "install the release's wheel beside them: `python3 -m venv ~/kage-mock && ~/kage-mock/bin/pip install "
