@@ -172,7 +172,7 @@ def _locate(tables: Mapping[KeyPath, Classes], where: KeyPath) -> tuple[Classes,
     return (), where
 
 
-def _shown(value: Any, classes: tuple[type[Any], ...], where: KeyPath) -> Any:
+def _shown(value: Any, classes: tuple[Any, ...], where: KeyPath) -> Any:
     """Return a scalar unchanged if it is safe, and otherwise the text that replaces it."""
     if isinstance(value, bool) or value == "":
         return value
@@ -198,7 +198,8 @@ def _safety(classes: tuple[Any, ...], keys: tuple[str, ...]) -> Literal["safe", 
         if inner is Pool and len(keys) == 1:
             return "safe"
         if inner is not None and inner is not HostPort:
-            return _safety((inner,), keys[1:])
+            tables: tuple[Any, ...] = (inner,)
+            return _safety(tables, keys[1:])
         # No safe built-in key takes a table, so the keys in such a table are unknown.
         if len(keys) > 1 and (_is_built_in(cls) or not parameter.safe):
             return "masked"

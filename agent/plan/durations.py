@@ -58,8 +58,8 @@ class DurationEstimator:
     def _add_action_sample(self, node: NodeId, notice: Notice) -> None:
         tag, action, took_ms = notice.tag, notice.action, notice.took_ms
         if tag is not None and action is not None and took_ms is not None:
-            for scope in ((node, tag), (None, tag), (None, None)):
-                self._action_samples[*scope, action].append(took_ms)
+            for scope_node, scope_tag in ((node, tag), (None, tag), (None, None)):
+                self._action_samples[scope_node, scope_tag, action].append(took_ms)
 
     def estimate_action(self, node: NodeId, tag: Tag, action: Action) -> DurationEstimate:
         """Estimate how long an action on a resource takes on `node`.
@@ -72,8 +72,8 @@ class DurationEstimator:
         for source in (node, None):
             if samples := self._action_samples.get((source, tag, action)):
                 return DurationEstimate(median_high(samples), len(samples))
-        for similar in ((tag, Action.RESTORE), (None, action), (None, Action.RESTORE)):
-            if samples := self._action_samples.get((None, *similar)):
+        for similar_tag, similar_action in ((tag, Action.RESTORE), (None, action), (None, Action.RESTORE)):
+            if samples := self._action_samples.get((None, similar_tag, similar_action)):
                 return DurationEstimate(median_high(samples), 0)
         return DurationEstimate(START_MS if action in START_ACTIONS else STOP_MS, 0)
 

@@ -127,9 +127,10 @@ class Store:
             connection = sqlite3.connect(self._path, timeout=1, check_same_thread=False, isolation_level=None)
             try:
                 # Exclusive mode needs no WAL index file, for which a full disk would have no space.
-                connection.execute("PRAGMA locking_mode=EXCLUSIVE")
-                connection.execute("PRAGMA journal_mode=WAL")
-                connection.execute("PRAGMA synchronous=FULL")
+                # With `execute`, Python 3.15 would report a full disk as an InternalError, like damage.
+                connection.executescript(
+                    "PRAGMA locking_mode=EXCLUSIVE; PRAGMA journal_mode=WAL; PRAGMA synchronous=FULL"
+                )
                 connection.execute(
                     "CREATE TABLE IF NOT EXISTS durable (one INTEGER PRIMARY KEY CHECK (one = 1), "
                     "format INTEGER NOT NULL, boot_id TEXT NOT NULL, content BLOB NOT NULL)"

@@ -38,7 +38,9 @@ def aws_process() -> Iterator[AwsServer]:
 
     # Only service models are shared, because botocore modifies the other files after loading them.
     def load(files: ModelFileLoader, file_path: str) -> Any:
-        return load_once(file_path) if file_path.endswith("/service-2") else load_file(files, file_path)
+        # A client removes the bucket from the paths of the S3 model, by which moto routes its requests.
+        is_shared = file_path.endswith("/service-2") and "/s3/" not in file_path
+        return load_once(file_path) if is_shared else load_file(files, file_path)
 
     with AwsServer() as server, pytest.MonkeyPatch.context() as patch:
         gc.freeze()  # Exempt moto's long-lived objects from garbage collection too.

@@ -153,7 +153,7 @@ async def test_save_on_full_disk_fails_keeps_old_state_and_recovers(tmp_path: Pa
 @on_loop
 async def test_first_load_on_full_disk_raises_store_error(tmp_path: Path) -> None:
     store = Store(tmp_path / "state.db", VERSION)
-    with files_no_larger_than(1_000), pytest.raises(StoreError, match=r"state.db: "):
+    with files_no_larger_than(1_000), pytest.raises(StoreError, match=r"state.db: .*disk"):
         await store.load()
     assert await store.load() == LoadedState(DurableState(), "")
     await store.close()

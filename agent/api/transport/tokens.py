@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+import re
 import secrets
 import time
 from base64 import b64decode, urlsafe_b64encode
@@ -118,7 +119,7 @@ def verify_token(text: str, accepted: Sequence[bytes]) -> Token | None:
 
     Return None otherwise.
     """
-    if len(text) > MAX_TOKEN_LENGTH or not text.isascii():
+    if len(text) > MAX_TOKEN_LENGTH or not re.fullmatch(r"[\w-]*", text, re.ASCII):
         return None
     try:
         signed = b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
