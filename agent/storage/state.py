@@ -94,7 +94,7 @@ class Store:
         try:
             return await self._disk.run(work)
         # The disk is full or read-only, the file is locked, or I/O failed.
-        except sqlite3.OperationalError as error:
+        except (sqlite3.OperationalError, sqlite3.InternalError) as error:
             raise StoreError(f"{self._path}: {error}") from error
         except (sqlite3.DatabaseError, msgspec.MsgspecError) as error:
             raise StoreError(_damaged_message(self._path, str(error))) from error
