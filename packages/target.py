@@ -39,8 +39,8 @@ class BuildTarget:
 
     def find_interpreter(self) -> str:
         """Return the build host's interpreter of the target's Python version, or exit if there is none."""
-        name = f"python{self.python}"
-        other = shutil.which(name, path=SYSTEM_PROGRAMS) or shutil.which(name)
+        system = SYSTEM_PROGRAMS / f"python{self.python}"
+        other = str(system) if system.exists() else shutil.which(system.name)
         python = sys.executable if self.python == OWN_PYTHON else other
         if python is None:
             raise SystemExit(
