@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import re
 from argparse import Namespace
 from collections.abc import Sequence
 from pathlib import Path
@@ -247,9 +248,12 @@ def _accept(options: Namespace, client: AgentClient, hierarchy: HierarchyView) -
     except ConfigEditError as error:
         print_error(str(error), "set `may_differ` with `kage config edit`")
         return exits.REFUSED
-    if any(describe_unmatched(added)):  # The comparison is slow, and only finds files of other nodes.
+    # A finding may name a path that only a standby or a container has.
+    findings = " ".join(text for node in hierarchy.nodes.values() for text in node.shortfalls)
+    unnamed = [entry for entry in added if not re.search(rf"{re.escape(entry)}(?![\w/-]|\.\w)", findings)]
+    if any(describe_unmatched(unnamed)):  # The comparison is slow, and only finds files of other nodes.
         differing = [file.difference.path for file in find_differences(client, hierarchy)[0]]
-        for warning in describe_unmatched(added, differing):
+        for warning in describe_unmatched(unnamed, differing):
             print_error(f"warning: {warning}", "`kage config edit` can remove the entry from `may_differ`")
     code = apply_config_text(read_change_options(options), text, digest_of(before))
     if code == exits.OK and added and not options.json:

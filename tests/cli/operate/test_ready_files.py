@@ -22,6 +22,8 @@ from tests.api.example_reports import hierarchy, status
         ("**", ""),
         ("standby.d", ""),
         ("standby.d/extra.conf", ""),
+        ("crontab", ""),
+        ("cron", "cron does not exist on this node"),
         ("app.cnof", "app.cnof does not exist on this node"),
         ("app.cnof:server-id", "app.cnof does not exist on this node"),
         ("app.conf:sever-id", "app.conf does not set sever-id on this node"),
@@ -36,7 +38,9 @@ def test_accept_stores_any_entry_but_warns_if_it_matches_nothing(
 ) -> None:
     (tmp_path / "app.conf").write_text("server-id = 1\nport = 80")
     client, apply = Mock(), Mock(return_value=0)
-    client.status.return_value = status(hierarchy())
+    view = hierarchy()
+    view.nodes["db-02"].shortfalls.append(f"the job in {tmp_path}/crontab names the data")
+    client.status.return_value = status(view)
     client.config().text = "[hierarchy.groupware]\n"
     extra = StandbyFile(
         "groupware", "db-02", Difference(f"{tmp_path}/standby.d/extra.conf", None, FileState())
