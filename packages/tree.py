@@ -89,7 +89,9 @@ def _install(packages: Path, target: BuildTarget, *arguments: str) -> None:
     """
     platforms = [f"--platform={tag}_{target.machine}" for tag in MANYLINUX]
     call(
-        *(sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet", "install", "--no-compile"),
+        # pip evaluates the markers of requirements for its interpreter, regardless of --python-version.
+        *(sys.executable, "-m", "pip", "--python", target.find_interpreter(), "--disable-pip-version-check"),
+        *("--quiet", "install", "--no-compile"),
         *("--no-deps", "--only-binary=:all:", "--implementation=cp", f"--python-version={target.python}"),
         *(*platforms, f"--target={packages}", *arguments),
     )

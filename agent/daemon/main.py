@@ -9,6 +9,7 @@ import logging
 import signal
 import socket
 import sys
+import traceback
 from collections.abc import Awaitable, Callable
 from functools import partial
 from importlib import import_module
@@ -275,6 +276,8 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path, staging: S
     Importing the web server takes a third of the startup time, and heartbeats must not wait for it.
     """
     await agent.running.wait()
+    # Python 3.15 imports a part of `traceback` at its first use, when no file may open any more.
+    await asyncio.to_thread(traceback.format_exception, RuntimeError())
     # A stopping agent waits for the import in progress, so the import is divided into parts.
     for module in ("agent.server.views.facade", "agent.server.main", "agent.health.incidents.reporter"):
         await _import_in_thread(module)

@@ -13,6 +13,7 @@ from agent.backups.verdicts import record_verdict, select_command
 from agent.backups.volumes import open_session
 from agent.cli.main import main
 from agent.config.load import load
+from agent.mock.aws.server import iam as enforcement
 from recovery_kits.registry import kits
 from tests.aws_server import REGION, Rule, iam
 from tests.aws_server.fixtures import aws_process, aws_server, only_loopback
@@ -158,8 +159,8 @@ def test_copy_is_permitted_even_if_ec2_does_not_supply_the_tags_of_its_source(sc
         keys = original(response, action, arn).items()
         return {key: value for key, value in keys if action != "ec2:CopySnapshot" or "resourcetag" not in key}
 
-    original = iam.request_context
-    monkeypatch.setattr(iam, "request_context", without_tags)
+    original = enforcement.request_context
+    monkeypatch.setattr(enforcement, "request_context", without_tags)
     schedule.configure(copy_to=SECOND)
     take(schedule)
     assert schedule.states() == [["complete"], ["complete"]]

@@ -43,6 +43,6 @@ def test_agent_and_resources_survive_descriptor_exhaustion(tmp_path: Path) -> No
         assert cluster.calls("quick-check") == ["a restore db", "a restore web"]
         assert not b.events("peer-lost")
         tries = a.log.read_text().count("accept() out of system resource")
-        # The event loop must not spin on accept(). It wakes once per second, and newer Pythons try twice.
-        assert 0 < tries <= 2 * (short_for_s + 1)
+        # The event loop must not spin on accept(). It tries once per second.
+        assert 0 < tries <= short_for_s + 1
         assert {each.tag for each in a.events("resource-unknown")} == {"db", "web"}

@@ -6,7 +6,9 @@ The packaging tests run this script.
 
 from __future__ import annotations
 
+import os
 import platform
+import shutil
 import sys
 from pathlib import Path
 from types import ModuleType
@@ -31,6 +33,8 @@ def main(out: Path, python: str) -> None:
     kind = _first_defined(targets, "BuildTarget", "MachineKind", "Target")
     target = kind(python=python, machine=platform.machine())
     (tree := out / "tree").mkdir()
+    # The releases would select their dependencies for the Python that runs this script.
+    os.environ["PIP_PYTHON"] = shutil.which(f"python{python}") or sys.executable
     stage(tree, wheel, target, epoch)
     version = _first_defined(wheels, "wheel_version", "version_of")(wheel)
     build_deb(tree, version, target, epoch=epoch, out=out)

@@ -33,13 +33,13 @@ class Environment:
     file.
     """
 
-    def __init__(self, home: Path, tree: Path) -> None:
+    def __init__(self, home: Path, tree: Path, python: str) -> None:
         self.home = home
         pins = re.findall(r"^[\w.-]+==[^ ;]+", (ROOT / "requirements/build.lock").read_text(), re.MULTILINE)
         (constraint := home.with_suffix(".constraint")).write_text("\n".join(pins))
         # Pin the build dependencies too. Set both variables, because pip 25.3 changed which one it reads.
         self._pinned = dict.fromkeys(("PIP_CONSTRAINT", "PIP_BUILD_CONSTRAINT"), str(constraint))
-        self._run(sys.executable, "-m", "venv", "--without-pip", str(home))
+        self._run(python, "-m", "venv", "--without-pip", str(home))
         (libraries,) = tree.glob(f"{VENV_PATH}/lib/*/site-packages")
         (into,) = home.glob("lib/*/site-packages")
         ours = shutil.ignore_patterns("agent", "recovery_kits", "kagemusha-*")
@@ -57,7 +57,9 @@ class Environment:
 
 @pytest.fixture(scope="session")
 def environment(built: BuildArtifacts, tmp_path_factory: pytest.TempPathFactory) -> Environment:
-    return Environment(tmp_path_factory.mktemp("pip") / "environment", built.tree)
+    return Environment(
+        tmp_path_factory.mktemp("pip") / "environment", built.tree, built.target.find_interpreter()
+    )
 
 
 def assert_installation_works(root: ScratchRoot, environment: Environment, version: str) -> None:

@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import json
 import os
+import platform
 import re
 import subprocess
 from pathlib import Path
 
 import pytest
 
+from packages.target import BuildTarget, find_distribution_python
 from tests.machines.machine import PROJECT
 from tests.support import locked_tools
 from tests.terraform import tool
@@ -34,7 +36,9 @@ def run(*argv: str) -> subprocess.CompletedProcess[str]:
 @pytest.fixture(scope="module")
 def checkov() -> str:
     """Install the locked version of checkov if necessary, and return the path of its program."""
-    return str(locked_tools.install("checkov") / "checkov")
+    # Its dependency orjson has no wheel for Python 3.15.
+    python = BuildTarget(python=find_distribution_python(), machine=platform.machine()).find_interpreter()
+    return str(locked_tools.install("checkov", python) / "checkov")
 
 
 def exceptions(root: Path) -> dict[Finding, str]:

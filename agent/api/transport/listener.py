@@ -16,7 +16,7 @@ import ssl
 import stat
 from collections.abc import Callable, Generator
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import uvicorn
 from starlette.applications import Starlette
@@ -55,7 +55,7 @@ async def run(
     certificate: Certificate | None = None,
     get_renewed: Callable[[], ssl.SSLContext | None] = lambda: None,
 ) -> None:
-    """Serve `application` on a bound socket until cancelled.
+    """Serve `application` on a bound socket until cancelled, and close that socket.
 
     On cancellation, call `on_shutdown` and stop within about `SHUTDOWN_TIMEOUT_S`. Use TLS if `certificate`
     is given, and raise `OSError` (`ssl.SSLError`) if the certificate cannot be loaded. A new connection
@@ -78,7 +78,7 @@ async def run(
             date_header=False,
             proxy_headers=False,
             limit_concurrency=MAX_CONNECTIONS,
-            backlog=1,  # See `_EmbeddedServer.startup` for the reason.
+            backlog=LISTEN_BACKLOG,
             timeout_graceful_shutdown=SHUTDOWN_TIMEOUT_S,
             ssl_certfile=certificate.chain if certificate is not None else None,
             ssl_keyfile=certificate.key if certificate is not None else None,
@@ -87,13 +87,31 @@ async def run(
     server.config.load()
     if server.config.ssl is not None:
         server.config.ssl.sni_callback = select_certificate  # OpenSSL also calls it without a server name.
-    serving = asyncio.create_task(server.serve([listener]), name="api")
-    try:
-        await asyncio.shield(serving)
-    finally:
-        on_shutdown()
-        server.stop_requested.set()
-        await serving
+    with _Listener(fileno=listener.detach()) as paced:
+        serving = asyncio.create_task(server.serve([paced]), name="api")
+        try:
+            await asyncio.shield(serving)
+        finally:
+            on_shutdown()
+            server.stop_requested.set()
+            await serving
+
+
+class _Listener(socket.socket):
+    """A listening socket that accepts at most one connection in each iteration of the event loop.
+
+    asyncio calls accept() many times per wakeup, even after a call has failed for lack of file descriptors,
+    and it schedules a retry for every failure. Those retries would multiply until no heartbeat is sent.
+    """
+
+    _has_tried = False
+
+    def accept(self) -> tuple[socket.socket, Any]:
+        if self._has_tried:
+            raise BlockingIOError
+        self._has_tried = True
+        asyncio.get_running_loop().call_soon(setattr, self, "_has_tried", False)
+        return super().accept()
 
 
 class _EmbeddedServer(uvicorn.Server):
@@ -106,17 +124,6 @@ class _EmbeddedServer(uvicorn.Server):
     def __init__(self, config: uvicorn.Config) -> None:
         super().__init__(config)
         self.stop_requested = asyncio.Event()
-
-    async def startup(self, sockets: list[socket.socket] | None = None) -> None:
-        """Start listening, then raise the kernel's listen backlog above the backlog that asyncio was given.
-
-        asyncio calls accept() up to `backlog` times per wakeup, even after the first call has failed for lack
-        of file descriptors, and it logs and retries every failure. With a large asyncio backlog, a single
-        client could keep the event loop too busy to send heartbeats.
-        """
-        await super().startup(sockets)
-        for listener in sockets or ():
-            listener.listen(LISTEN_BACKLOG)
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         """Stop the server, and leave no connection open.

@@ -14,7 +14,7 @@ import signal
 import subprocess
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Protocol
 
@@ -215,7 +215,9 @@ class BaseMachine(ABC):
             raise CommandFailedError(self.name, argv, done.returncode, done.stdout + done.stderr)
         return done.stdout
 
-    def spawn(self, *argv: str, log: str, env: Mapping[str, str] | None = None) -> Process:
+    def spawn(
+        self, *argv: str, log: str, env: Mapping[str, str] | None = None, pass_fds: Collection[int] = ()
+    ) -> Process:
         """Start a background command that writes its output to the file `log` in the log directory.
 
         The command is killed when the machine powers off.
@@ -228,6 +230,7 @@ class BaseMachine(ABC):
                 stdin=subprocess.DEVNULL,
                 stdout=out,
                 stderr=subprocess.STDOUT,
+                pass_fds=pass_fds,
             )
         return self._track(Process(entered, path))
 
