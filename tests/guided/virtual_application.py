@@ -27,8 +27,6 @@ from agent.protect.inspection import application, discovery, preflight, trial
 from agent.protect.standbys import compared, reobservation
 from agent.protect.unprotect import archive, data, destruction
 from agent.protect.unprotect.inventory import Inventory
-from agent.readiness.jobs.finder import JobFinder
-from agent.readiness.left_behind.search import DataSearch
 from recovery_kits.contract import Check, Kit, Unanswered
 from recovery_kits.registry import kits
 from recovery_kits.systemd import guard
@@ -256,10 +254,6 @@ class VirtualApplication:
         patch(
             restore.Restore, "_give_up", only_if(lambda: current_process().is_alive, restore.Restore._give_up)
         )
-        # These searches would examine the host that runs the tests.
-        patch(actions, "_find_jobs", lambda _: HostReport())
-        patch(JobFinder, "find_unguarded", AsyncMock(return_value=[]))
-        patch(DataSearch, "find_state", AsyncMock(return_value=[]))
         patch(removal, "retire", lambda *_: HostReport())
         patch(removal, "delegate", self._delegate)
         patch(guard, "install_guard", AsyncMock())

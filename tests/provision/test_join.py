@@ -13,6 +13,7 @@ import stat
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -163,17 +164,11 @@ def test_tls_handshake_fails_with_mismatched_invitation() -> None:
     ours, theirs = socket.socketpair()
     for each in (ours, theirs):
         each.settimeout(TIMEOUT_S)
-    pid = os.fork()
-    if pid == 0:
-        try:
-            his.wrap_socket(theirs, server_side=False)
-        finally:
-            os._exit(0)
-    theirs.close()
-    with pytest.raises(ssl.SSLError):
-        mine.wrap_socket(ours, server_side=True)
-    ours.close()
-    os.waitpid(pid, 0)
+    with ThreadPoolExecutor() as pool, ours, theirs:
+        connecting = pool.submit(lambda: his.wrap_socket(theirs, server_side=False).close())
+        with pytest.raises(ssl.SSLError):
+            mine.wrap_socket(ours, server_side=True)
+        connecting.exception()  # The client may finish its side of the handshake, or fail too.
 
 
 def test_join_is_rejected_while_agent_runs(new: NewHost, capsys: pytest.CaptureFixture[str]) -> None:

@@ -32,9 +32,9 @@ def judge(case: str | list[str]) -> str | None:
 
 def _read_configuration(text: str) -> str:
     config = parse(text, Path(), kits())
-    windows = [
-        item.recovery_window_ms for hierarchy in config.cluster.hierarchies for item in hierarchy.resources
-    ]
+    windows = sorted(
+        (item.tag, item.recovery_window_ms) for spec in config.cluster.hierarchies for item in spec.resources
+    )
     servers = [setup.parameters["db-01"] for setup in config.resources.values() if setup.kit == "nfs"]
     return repr([windows, [(server.threads, server.each_export()) for server in servers]])
 

@@ -146,17 +146,17 @@ class Examiner:
     def _suggest(self, suspect: Suspect, evidence: Evidence) -> str:
         need, fault = suspect
         owner = evidence.subject.owner
-        path = shell_word(need.path)
+        quoted = shell_word(need.path)
         if fault in {Fault.UNREADABLE, Fault.NOT_EXECUTABLE}:
             return f"give it and its directories the owner and mode that they have on {owner}"
         if need.rule is Rule.DIRECTORY:
             option = "" if need.users == ("root",) else f"-o {shell_word(need.users[0])} "
-            step = f"run `install -d {option}{path}`"
+            step = f"run `install -d {option}{quoted}`"
             if need.path.startswith("/run/"):
                 step = "create it through /etc/tmpfiles.d and `systemd-tmpfiles --create`"
                 step += " (a reboot empties /run)"
             return f"on {self._me}, {step}, with the owner and mode that it has on {owner}"
-        step = f"run `scp -p {owner}:{path} {path}`"
+        step = f"run `scp -p {owner}:{quoted} {quoted}`"
         if need.source is Source.CREDENTIAL:
             step = f"install the package ssl-cert and run `{GENERATE_COMMAND}`"
         elif need.source is Source.PAM and (fault is not Fault.MISSING or need.path in evidence.packages):

@@ -24,11 +24,15 @@ from urllib.parse import unquote
 import psutil
 
 from agent.api.client import AgentClient
+from agent.api.requests.hosts import HostReport
 from agent.api.transport.caller import caller_headers
 from agent.cli.operate import leave
 from agent.cli.setup import check
 from agent.daemon import composition
+from agent.guided.hosts import actions
 from agent.health.space.gauge import BORROWED_DEVICES
+from agent.readiness.jobs.finder import JobFinder
+from agent.readiness.left_behind.search import DataSearch
 from agent.reconfig import file_watcher
 from agent.server import main as server
 from agent.server.backend.backend import Backend
@@ -94,6 +98,9 @@ def virtual_system(cluster: VirtualCluster) -> Iterator[None]:
         (AgentClient, "_exchange", _exchange),
         (leave, "_is_stop_command", lambda: current_process().is_stop_command),
         (check, "run_host_checks", lambda *_: asyncio.sleep(0, ([], []))),
+        (actions, "_find_jobs", lambda _: HostReport()),
+        (JobFinder, "find_unguarded", lambda *_: asyncio.sleep(0, [])),
+        (DataSearch, "find_state", lambda *_: asyncio.sleep(0, [])),
     ]
     kit = EntryPoint(VirtualKit.kind, f"{VirtualKit.__module__}:{VirtualKit.__name__}", GROUP)
     with ExitStack() as stack:
