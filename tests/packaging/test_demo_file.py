@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory, mkdtemp
@@ -45,7 +44,7 @@ def home() -> Iterator[Path]:
         locks = "".join((ROOT / f"requirements/{lock}.lock").read_text() for lock in ("runtime", "aws"))
         (home / "pins").write_text("\n".join(re.findall(r"^[\w.-]+==[^ ;]+", locks, re.MULTILINE)))
         script = re.sub(r"sudo .*", "", ci_step("Install Kagemusha")).replace("~", name)
-        path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+        path = f"/usr/bin:{os.environ['PATH']}"  # The job uses the distribution's Python.
         environment = {**os.environ, "PATH": path, "PIP_CONSTRAINT": str(home / "pins")}
         subprocess.run(["sh", "-ec", script], cwd=home, env=environment, timeout=TIMEOUT_S, check=True)
         yield home
