@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from agent.readiness.comparison.usage import is_archive
-from agent.readiness.essentials.observations import find_archive, is_scratch
+from agent.readiness.essentials.observations import find_archive, is_scratch, is_segment
 from agent.readiness.essentials.processes import select_processes
 from agent.readiness.essentials.units import shares_root
 from agent.system.processes import procfs
@@ -31,6 +31,7 @@ class Holdings(NamedTuple):
     start: StartEffects
     started_at: float  # The Unix time at which the last start began, or now if there was none.
     read: Sequence[str] = ()  # The files that are open only for reading.
+    segments: Sequence[str] = ()  # The segments of commit logs that are open for writing, wherever they lie.
 
 
 def find_holdings(properties: Properties, pids: Sequence[int]) -> Holdings:
@@ -47,7 +48,9 @@ def find_holdings(properties: Properties, pids: Sequence[int]) -> Holdings:
     began_us = int(properties["InactiveExitTimestampMonotonic"] or 0)
     started_at = time.time() - (time.monotonic() - began_us / 1e6 if began_us else 0)
     read = _select({path for path, _ in opened} - kept)
-    return Holdings(_select(kept), _select(archives), StartEffects.of_unit(properties), started_at, read)
+    segments = sorted(filter(is_segment, kept))
+    start = StartEffects.of_unit(properties)
+    return Holdings(_select(kept), _select(archives), start, started_at, read, segments)
 
 
 def _select(paths: set[str]) -> list[str]:
@@ -58,7 +61,8 @@ def _list_open_files(pid: int) -> Iterator[tuple[str, bool]]:
     """Yield the paths that a process has open, each with whether the process may write to it."""
     with suppress(OSError):  # The process has exited.
         for number, path in procfs.read_descriptors(pid, MAX_DESCRIPTORS):
-            if path.startswith("/") and not (path.endswith(procfs.DELETED) or is_scratch(path)):
+            is_skipped = path.endswith(procfs.DELETED) or (is_scratch(path) and not is_segment(path))
+            if path.startswith("/") and not is_skipped:
                 with suppress(OSError, KeyError):  # The file has been closed.
                     flags = int(procfs.read_fields(pid, f"fdinfo/{number}")["flags"], 8)
                     yield path, flags & os.O_ACCMODE != os.O_RDONLY

@@ -118,6 +118,11 @@ def find_archive(file: Path) -> str:
     return next(filter(os.path.isfile, archives), "")
 
 
+def is_segment(path: str) -> bool:
+    """Return whether a file is named like a segment of a commit log, in which Kafka or RocksDB keeps data."""
+    return bool(re.search(r"/0\d{5,}\.log$", path))
+
+
 def is_scratch(path: str) -> bool:
     """Return whether a file lies in a directory for temporary files, caches or logs."""
     return "/__pycache__/" in path or (not is_distributed(path) and bool(_SCRATCH.search(path)))

@@ -21,7 +21,7 @@ from typing import NamedTuple
 from agent.readiness.comparison.scope import Scope, is_backup, is_distributed, is_named_like_settings
 from agent.readiness.comparison.usage import is_archive
 from agent.readiness.essentials.code import is_code, is_page, is_program
-from agent.readiness.essentials.observations import find_archive, is_transient
+from agent.readiness.essentials.observations import find_archive, is_segment, is_transient
 from agent.system.files import user_paths
 from agent.system.text import is_nameable
 from recovery_kits.filesystem.mounts import read_mounts
@@ -183,7 +183,7 @@ class HostFiles:
     def _may_hold_state(self, path: Path) -> bool:
         inside = f"{path}/"
         is_foreign = is_distributed(inside) or _FOREIGN.match(inside) or not is_nameable(inside)
-        return not (is_foreign or is_transient(inside) or self._excluded.accepts(inside))
+        return not (is_foreign or _is_disposable(inside) or self._excluded.accepts(inside))
 
     def _locate(self, file: Path, top: Path) -> State:
         """Return the outermost path from `top` down to a file that could move as a whole."""
@@ -201,6 +201,13 @@ def is_shared(path: Path) -> bool:
     return bool(_SHARED.fullmatch(str(path)))
 
 
+def _is_disposable(path: str) -> bool:
+    """Return whether a path is named like a cache, a log or a temporary file, and is no numbered segment."""
+    if is_segment(str(Path(path))):
+        return is_transient(re.sub(r"/logs?(?=/)", "", f"{Path(path).parent}/"))
+    return is_transient(path)
+
+
 def _is_for_state(path: Path) -> bool:
     return bool(_FOR_STATE.match(f"{path}/"))
 
@@ -213,7 +220,7 @@ def _is_deployed(path: Path, status: os.stat_result) -> bool:
 def _is_content(path: Path, status: os.stat_result) -> bool:
     """Return whether a file has contents that are neither transient nor code."""
     is_filled = stat.S_ISREG(status.st_mode) and status.st_size > 0
-    return is_filled and not (is_transient(str(path)) or _is_deployed(path, status) or find_archive(path))
+    return is_filled and not (_is_disposable(str(path)) or _is_deployed(path, status) or find_archive(path))
 
 
 def _is_setting(path: Path) -> bool:

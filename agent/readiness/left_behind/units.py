@@ -90,7 +90,8 @@ class StateSearch:
             directories = files.find_directories(owners, _find_gids(owners), self.other_storage)
             places += map(Place, directories)
         writer = Writer(uids=uids or None, started_at=held.started_at)
-        further = files.find_state(writer, list(dict.fromkeys(places))[:MAX_PLACES], held.kept)
+        written = [*held.kept, *held.segments]
+        further = files.find_state(writer, list(dict.fromkeys(places))[:MAX_PLACES], written)
         return found + [
             state for state in further if not any(state.path.is_relative_to(other.path) for other in found)
         ]

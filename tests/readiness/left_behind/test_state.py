@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+from collections import defaultdict
 from pathlib import Path
 
 import pytest
 
 from agent.readiness.comparison.scope import Scope
+from agent.readiness.essentials.holdings import find_holdings
 from agent.readiness.essentials.observations import is_transient
 from agent.readiness.left_behind import state
 from agent.readiness.left_behind.state import HostFiles, Place, Writer
@@ -123,6 +125,32 @@ def test_open_file_is_state_wherever_it_lies_unless_it_is_empty_or_transient(roo
     opened = [str(root / name) for name in (*names, "opt/app/busy", "opt/app/closed")]
     found = HostFiles(Scope()).find_state(USER, [], opened)
     assert [item.path for item in found] == [root / "opt/app/journal", root / "var/lib/samba"]
+
+
+@pytest.mark.parametrize(
+    ("name", "accepted", "expected"),
+    [
+        ("var/lib/kafka/logs/orders-0/00000000000000000000.log", "other", ["var/lib/kafka"]),
+        ("var/lib/kafka/db/000003.log", "other", ["var/lib/kafka"]),
+        ("var/lib/kafka/logs/orders-0/00000000000000000000.log", "var/lib/kafka", []),
+        ("var/lib/kafka/logs/20270108.log", "other", []),
+        ("var/lib/kafka/logs/server.log", "other", []),
+        ("var/lib/kafka/cache/000003.log", "other", []),
+    ],
+)
+def test_open_segment_of_a_commit_log_is_state_unlike_a_log_of_messages(root, name, accepted, expected):
+    write(root, name)
+    files = HostFiles(Scope([root / accepted]))
+    found = files.find_state(USER, [Place(root / "var/lib/kafka")], [str(root / name)])
+    assert [str(item.path.relative_to(root)) for item in found] == expected
+
+
+def test_segment_that_a_process_writes_is_noticed_in_a_directory_of_logs(tmp_path: Path) -> None:
+    (tmp_path / "logs").mkdir()
+    with (tmp_path / "logs/000003.log").open("w") as segment, (tmp_path / "logs/server.log").open("w"):
+        held = find_holdings(defaultdict(str), [os.getpid()])
+    assert held.segments == [segment.name]
+    assert segment.name not in held.kept
 
 
 def test_replicated_and_accepted_files_are_no_state_but_their_neighbors_are(root: Path) -> None:
