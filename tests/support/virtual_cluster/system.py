@@ -89,24 +89,11 @@ def virtual_system(cluster: VirtualCluster) -> Iterator[None]:
         "os.posix_spawn": forbid,
         "agent.system.processes.spawner._get_pool": forbid,
     }
-    # These parts of the product only adapt threads or Unix sockets, or inspect the operating system.
-    adapters: list[tuple[object, str, object]] = [
-        (BlockingRunner, "_start_thread", _start_blocking_call),
-        (file_watcher, "ConfigWatch", _watch_file),
-        (composition, "serve", _serve_api),
-        (composition, "serve_console", lambda *_: asyncio.sleep(0)),
-        (AgentClient, "_exchange", _exchange),
-        (leave, "_is_stop_command", lambda: current_process().is_stop_command),
-        (check, "run_host_checks", lambda *_: asyncio.sleep(0, ([], []))),
-        (actions, "_find_jobs", lambda _: HostReport()),
-        (JobFinder, "find_unguarded", lambda *_: asyncio.sleep(0, [])),
-        (DataSearch, "find_state", lambda *_: asyncio.sleep(0, [])),
-    ]
     kit = EntryPoint(VirtualKit.kind, f"{VirtualKit.__module__}:{VirtualKit.__name__}", GROUP)
     with ExitStack() as stack:
         for target, replacement in standard_library.items():
             stack.enter_context(patch(target, replacement))
-        for owner, name, replacement in adapters:
+        for owner, name, replacement in _list_adapters():
             stack.enter_context(patch.object(owner, name, replacement))
         stack.enter_context(patch.dict(kits()._entry_points, {kit.name: kit}))
         stack.enter_context(patch.dict(kits()._loaded, {kit.name: VirtualKit}))
@@ -127,6 +114,22 @@ def _connect_database(connect: Callable[..., Any], *arguments: Any, **options: A
     connection = connect(*arguments, **options)
     current_process().files[connection] = None
     return connection
+
+
+def _list_adapters() -> list[tuple[object, str, object]]:
+    """Return replacements for the product's parts that use threads or Unix sockets, or inspect the host."""
+    return [
+        (BlockingRunner, "_start_thread", _start_blocking_call),
+        (file_watcher, "ConfigWatch", _watch_file),
+        (composition, "serve", _serve_api),
+        (composition, "serve_console", lambda *_: asyncio.sleep(0)),
+        (AgentClient, "_exchange", _exchange),
+        (leave, "_is_stop_command", lambda: current_process().is_stop_command),
+        (check, "run_host_checks", lambda *_: asyncio.sleep(0, ([], []))),
+        (actions, "_find_jobs", lambda _: HostReport()),
+        (JobFinder, "find_unguarded", lambda *_: asyncio.sleep(0, [])),
+        (DataSearch, "find_state", lambda *_: asyncio.sleep(0, [])),
+    ]
 
 
 def _start_blocking_call(_runner: BlockingRunner, work: Callable[[], Any]) -> Any:
