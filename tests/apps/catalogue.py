@@ -537,6 +537,54 @@ call hostgroup.create '{{"name": "'$VALUE'"}}'""",
     read=f"""{_ZABBIX_API}call hostgroup.get '{{"output": ["name"], "search": {{"name": "value"}}}}'""",
 )
 
+_INFLUX = f"{CURL} http://$HOST:8086"
+INFLUXDB = Application(
+    packages=("influxdb", "curl"),
+    units=("influxdb",),
+    data=("/var/lib/influxdb",),
+    port=8086,
+    check="http://:{port}/query?q=SHOW+DATABASES",
+    initialize=f"HOST=127.0.0.1; {_INFLUX}/query --retry 30 --retry-delay 1 --retry-connrefused"
+    " --data 'q=CREATE DATABASE site'",
+    write=f'{_INFLUX}/write?db=site --data-binary "stored,name=$VALUE count=1"',
+    read=f"{_INFLUX}/query?db=site --data 'q=SELECT * FROM stored'",
+)
+
+# A socket and a path unit also start the server, which rewrites its own settings in /etc.
+CUPS = Application(
+    packages=("cups", "cups-client", "cups-bsd"),
+    setup="""sed -i -e 's/^Listen localhost:631/Port 631\\nServerAlias *\\nDirtyCleanInterval 0/' \
+    -e 's|^<Location />|&\\nAllow from 10.0.0.0/8|' /etc/cups/cupsd.conf""",
+    units=("cups",),
+    data=("/var/spool/cups", "/var/cache/cups", "/etc/cups"),
+    port=631,
+    initialize="lpadmin -p office -E -v file:/dev/null -o printer-is-shared=true",
+    write="echo $VALUE | lp -h $HOST -d office -H hold -t $VALUE",
+    read="lpq -h $HOST -P office",
+)
+
+_XMPP = """/usr/bin/python3 -c "import slixmpp
+client = slixmpp.ClientXMPP('alice@site.test', 'secret')
+client.ca_certs = '/mnt/disk/site.crt'
+client.connect(('$HOST', 5222))
+wait = client.loop.run_until_complete
+wait(client.wait_until('session_start', 15))
+"""
+PROSODY = Application(
+    packages=("prosody", "python3-slixmpp", "openssl"),
+    files={"/etc/prosody/conf.avail/site.test.cfg.lua": 'VirtualHost "site.test"'},
+    setup=f"""{OWN_CERTIFICATE}{CERTIFICATE}
+install -m 640 -g prosody /mnt/disk/site.crt /etc/prosody/certs/site.test.crt
+install -m 640 -g prosody /mnt/disk/site.key /etc/prosody/certs/site.test.key
+ln -s ../conf.avail/site.test.cfg.lua /etc/prosody/conf.d""",
+    units=("prosody",),
+    data=("/var/lib/prosody",),
+    port=5222,
+    initialize="prosodyctl register alice site.test secret",
+    write=f"{_XMPP}wait(client.update_roster('$VALUE@site.test'))\"",
+    read=f'{_XMPP}print(wait(client.get_roster()))"',
+)
+
 APPLICATIONS = {
     "redis": REDIS,
     "nginx": NGINX,
@@ -559,4 +607,7 @@ APPLICATIONS = {
     "tomcat-mariadb": TOMCAT_WITH_MARIADB,
     "zabbix": ZABBIX,
     "kea": KEA,
+    "influxdb": INFLUXDB,
+    "cups": CUPS,
+    "prosody": PROSODY,
 }
