@@ -35,7 +35,9 @@ from recovery_kits.contract import Run
 from recovery_kits.filesystem.mounts import read_mounts
 from recovery_kits.sdk.output import read_output
 
-DISK_TIMEOUT_S = 10.0
+# The first trace of a stock host takes a second of processor time, which a busy host stretches many times.
+# A readiness check stops waiting earlier, and the next one finds the result.
+DISK_TIMEOUT_S = 120.0
 MAX_JOBS = 20  # The others are reported once these have a guard.
 _SHARE_TYPES = ("nfs", "cifs", "smb", "autofs", "fuse", "ceph", "lustre")
 _ROOTS_GUARD = re.compile(r"^\S*kage is-active \S+ *&& *")

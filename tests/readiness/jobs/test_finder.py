@@ -8,6 +8,7 @@ import hashlib
 import random
 import re
 from pathlib import Path
+from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
@@ -16,7 +17,7 @@ from agent.guided.hosts import system
 from agent.readiness.comparison.packages import PackageDatabase
 from agent.readiness.jobs import schedules, shell
 from agent.readiness.jobs.finder import JobFinder
-from agent.readiness.jobs.trace import HostView, Subject, trace_job
+from agent.readiness.jobs.trace import HostView, Subject, Trace, trace_job
 from tests.readiness.jobs.host import DATA, JobHost, host  # noqa: F401
 
 SCRIPTS = {
@@ -268,6 +269,27 @@ def test_search_is_repeated_only_after_a_job_script_or_link_has_changed(host: Jo
         assert not await is_found()
 
     asyncio.run(change_host())
+
+
+def test_search_outlasts_a_trace_that_a_busy_host_has_delayed(
+    host: JobHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host.write("etc/cron.d/job", "@daily root tar c DATA")
+
+    async def find_slowly() -> list[str]:
+        loop = asyncio.get_running_loop()
+        clock = loop.time
+
+        def delay(*arguments: Any) -> Trace:
+            monkeypatch.setattr(loop, "time", lambda: clock() + 60)
+            asyncio.run_coroutine_threadsafe(asyncio.sleep(0.01), loop).result()
+            return trace_job(*arguments)
+
+        monkeypatch.setattr("agent.readiness.jobs.finder.trace_job", delay)
+        subject = Subject(name="shop", directories=[DATA], mount_points=[DATA], units=[])
+        return [job.file for job in await JobFinder(system.run_async).find_unguarded(subject, ())]
+
+    assert asyncio.run(find_slowly()) == [str(host.root / "etc/cron.d/job")]
 
 
 def test_interpreter_ends_on_any_text() -> None:
