@@ -234,7 +234,7 @@ class UnguardedJob(msgspec.Struct, frozen=True, kw_only=True):
     name: str  # A timer, a script, or FILE:LINE.
     kind: str  # "cron" | "anacron" | "script" | "program" (a script that no shell runs) | "timer"
     file: str  # The entry of `may_differ` that accepts the job.
-    directories: list[str]
+    directories: list[str]  # It is empty if the job is too large to be examined.
     guard: str  # The shell commands or the unit setting that skip the job on a standby.
     guarded_line: str = ""  # A table's whole line with the guard. It may contain a secret.
     service: str = ""  # The unit that a timer starts.

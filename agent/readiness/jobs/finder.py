@@ -25,6 +25,7 @@ from agent.executor.checks.check_runner import own_finding
 from agent.i18n import in_english
 from agent.readiness.comparison.packages import PackageDatabase, has_digest, spellings
 from agent.readiness.comparison.scope import Scope
+from agent.readiness.findings import HAZARD_SEARCH
 from agent.readiness.hazards import Hazard
 from agent.readiness.jobs import schedules
 from agent.readiness.jobs.schedules import Job
@@ -84,7 +85,7 @@ class JobFinder:
         return await self._disk.run(trace)
 
     async def find_unguarded(self, subject: Subject, accepted: Sequence[Path]) -> list[UnguardedJob]:
-        """Return the jobs that would use the subject's directories on a standby.
+        """Return the jobs that would use the subject's directories on a standby, or are too large to tell.
 
         An entry of `accepted` exempts a job by its own file, or by a script that leads to the data.
         """
@@ -99,7 +100,9 @@ class JobFinder:
                 if not any(map(scope.accepts, mention.files)) and not await self._is_housekeeping(mention)
             ]
             if mentions and len(found) < MAX_JOBS:
-                directories = list(dict.fromkeys(mention.directory for mention in mentions))
+                directories = list(
+                    dict.fromkeys(mention.directory for mention in mentions if mention.directory)
+                )
                 found.append(await self._disk.run(partial(_describe_job, job, directories, subject)))
         return found
 
@@ -113,7 +116,10 @@ class JobFinder:
             accept = shlex.join(["kage", "ready", name, "--accept", job.file])
             remedy = f"{in_english(describe_remedy(job))}; if the job must run on every node, run `{accept}`"
             finding = own_finding(describe_problem(job, node), remedy, path=job.file)
-            hazards.append(("job", replace(finding, code=CheckId.UNGUARDED_JOB)))
+            if job.directories:
+                hazards.append(("job", replace(finding, code=CheckId.UNGUARDED_JOB)))
+            else:
+                hazards.append((HAZARD_SEARCH, replace(finding, certain=False)))
         return hazards
 
     async def _show_units(self, keys: Iterable[str], units: Collection[str]) -> Sequence[Properties]:
@@ -142,6 +148,8 @@ def name_job(job: Job) -> str:
 
 def describe_problem(job: UnguardedJob, node: str) -> Phrase:
     """Return the hazard of a job on `node`, without its command."""
+    if not job.directories:
+        return message("job-unexamined", name=job.name, node=node)
     return message("job-unguarded", name=job.name, node=node, paths=job.directories)
 
 

@@ -23,7 +23,7 @@ from agent.system.systemd.unit_properties import (
 from agent.system.text import is_nameable
 
 ROOT = Path("/")
-MAX_FILE_BYTES = 262_144
+MAX_FILE_BYTES = 1_048_576
 _TIES = ("PartOf", "BindsTo", "Requisite")
 _COMMAND_KEYS = ("ExecCondition", "ExecStartPre", "ExecStart", "ExecStartPost")
 _FILE_KEYS = ("FragmentPath", "DropInPaths")

@@ -4,6 +4,7 @@ This is an abstract interpretation of lists, pipelines, conditions and functions
 
 Invariants:
 - Any text is accepted, and the work is bounded. Syntax that is not understood makes no command unreachable.
+- Each function that is called is interpreted at least once. Beyond the bounds, that happens at the end.
 - A loop or a `case` may be skipped, so an `exit` in it does not end the script.
 """
 
@@ -34,7 +35,10 @@ _END = ""
 
 def interpret(text: str, execute: Callable[[Sequence[str]], Outcomes]) -> Outcomes:
     """Pass the words of each reachable command to `execute`, and return the outcomes of the whole script."""
-    return _Interpreter(text, execute).run_subshell(())
+    interpreter = _Interpreter(text, execute)
+    outcomes = interpreter.run_subshell(())
+    interpreter.run_deferred()
+    return outcomes
 
 
 class _Interpreter:
@@ -48,6 +52,7 @@ class _Interpreter:
         self._depth = 0
         self._calls = 0
         self._functions = dict[str, int]()  # The position of each body.
+        self._deferred = list[str]()  # The functions whose calls have exceeded a bound.
         self._exits = {"exit": NEVER, "return": NEVER}  # The outcomes with which these commands were reached.
         self._exits_on_error = bool(re.match(r"#!\S+ -\w*e", text))
 
@@ -58,6 +63,11 @@ class _Interpreter:
         outcomes = self._sequence(ends, is_reached) | self._exits["exit"]
         self._exits["exit"] = outer
         return outcomes
+
+    def run_deferred(self) -> None:
+        """Interpret each function whose call has exceeded a bound."""
+        for name in self._deferred:  # The list grows, but has each function only once.
+            self._run_function(name)
 
     def _peek(self, offset: int = 0) -> str:
         position = self._position + offset
@@ -162,8 +172,13 @@ class _Interpreter:
 
     def _call(self, name: str) -> Outcomes:
         self._calls += 1
-        if self._calls > MAX_CALLS:
-            return ANY
+        if self._calls <= MAX_CALLS and self._depth < MAX_DEPTH // 2:
+            return self._run_function(name)
+        if name not in self._deferred:
+            self._deferred.append(name)
+        return ANY
+
+    def _run_function(self, name: str) -> Outcomes:
         position = self._position
         outer = self._exits["return"]
         self._position = self._functions[name]

@@ -3,6 +3,7 @@
 Invariants:
 - Nothing is executed, and no file below one of the hierarchy's directories is accessed.
 - On a network share, only what may be a script is accessed, because the share may hang or be automounted.
+- A trace that reaches a bound says so, with a mention of no directory.
 """
 
 from __future__ import annotations
@@ -18,16 +19,16 @@ from pathlib import Path, PurePath
 from typing import NamedTuple
 
 from agent.executor.starts.data_placement import MAX_LINKS
-from agent.readiness.jobs.schedules import Job, find_home, read_text
+from agent.readiness.jobs.schedules import MAX_FILE_BYTES, Job, find_home, read_text
 from agent.readiness.jobs.shell import ANY, FAILS, Outcomes, interpret
 from agent.system.files import user_paths
 from agent.system.processes.programs import PATH
 from recovery_kits.filesystem.mounts import is_below
 
-MAX_SCRIPTS = 30  # For one job.
+MAX_SCRIPTS = 100  # The different scripts of one job.
 MAX_NESTING = 5
 MAX_WORD_CHARACTERS = 8_192
-MAX_CHARACTERS = 500_000  # In the expanded words of one job.
+MAX_CHARACTERS = 2_000_000  # In the scripts and the expanded words of one job.
 # A job that names only such a parent of the data serves the whole host.
 _HOST_DIRECTORIES = frozenset({"/", "/etc", "/mnt", "/run", "/tmp", "/usr", "/var", "/var/lib", "/var/spool"})  # noqa: S108
 _PATH = re.compile(r"(?:(?<![\w/.*)}$-])|(?<=^-\w))/[^\0\s\"'`:;,=|&<>(){}$]*")
@@ -62,7 +63,7 @@ class Subject:
 class Mention(NamedTuple):
     """A place at which a job names one of the directories."""
 
-    directory: str
+    directory: str  # It is "" if the trace has reached a bound, so that the job may name any.
     files: tuple[str, ...]  # The job's file, and the scripts that lead to the place.
     may_copy: bool  # The command is a program for copies or backups.
 
@@ -126,13 +127,15 @@ class _Tracer:
         self._variables = {"HOME": host.read(find_home, job.user) or "/", **job.variables}
         self._directory = job.directory if job.directory.startswith("/") else ""  # `cd` changes it.
         self._files = (job.file, *job.service_files)
-        self._scripts = 0
+        self._scripts = set[str]()
         self._nesting = 0
         self._characters = 0
 
     def execute(self, raw_words: Sequence[str]) -> Outcomes:
         """Record what a simple command names, follow its scripts, and return its outcomes on a standby."""
         words = [self._expand(word) for word in raw_words if self._characters < MAX_CHARACTERS]
+        if len(words) < len(raw_words):
+            return self._give_up()
         assignments = [found for word in words if (found := _ASSIGNMENT.fullmatch(word))]
         self._variables |= {found[1]: found[2] for found in assignments}
         command = [word for word in words if not _ASSIGNMENT.fullmatch(word)]
@@ -151,6 +154,11 @@ class _Tracer:
         if command[0] == "cd" and command[1:]:
             self._directory = self._make_absolute(command[-1])
         return outcomes
+
+    def _give_up(self) -> Outcomes:
+        """Record that a bound keeps the trace from examining a part of the job."""
+        self.trace.mentions.append(Mention("", self._files, may_copy=False))
+        return ANY
 
     def _expand(self, word: str) -> str:
         """Return a word without its quotes, and with the values of the known variables."""
@@ -194,7 +202,7 @@ class _Tracer:
 
     def _read_script(self, word: str, index: int, is_interpreted: bool) -> tuple[str, str] | None:
         """Return the path and the text of the script that a word names, if it names one."""
-        if not re.fullmatch(r"[\w/.+@ -]+", word) or self._scripts >= MAX_SCRIPTS:
+        if not re.fullmatch(r"[\w/.+@ -]+", word):
             return None
         paths = [self._make_absolute(word)] if "/" in word or is_interpreted else []
         if "/" not in word and (index == 0 or self._nesting == 0):
@@ -216,9 +224,12 @@ class _Tracer:
         return None
 
     def _run_script(self, path: str, text: str, arguments: Sequence[str]) -> Outcomes:
+        self._scripts.add(path)
+        self._characters += len(text)
+        if len(self._scripts) > MAX_SCRIPTS or len(text.encode()) >= MAX_FILE_BYTES:
+            return self._give_up()
         outer_files = self._files
         outer_variables = self._variables
-        self._scripts += 1
         self._files = (*outer_files, path)
         parameters = {str(number): value for number, value in enumerate([path, *arguments][:10])}
         parameters |= dict.fromkeys("@*", " ".join(arguments))
@@ -237,7 +248,7 @@ class _Tracer:
 
     def _nest(self, text: str) -> Outcomes:
         if self._nesting >= MAX_NESTING:
-            return ANY
+            return self._give_up()
         self._nesting += 1
         outcomes = interpret(text, self.execute)
         self._nesting -= 1

@@ -15,10 +15,11 @@ import pytest
 
 from agent.guided.hosts import system
 from agent.readiness.comparison.packages import PackageDatabase
+from agent.readiness.findings import sort_findings
 from agent.readiness.jobs import schedules, shell
 from agent.readiness.jobs.finder import JobFinder
 from agent.readiness.jobs.trace import HostView, Subject, Trace, trace_job
-from tests.readiness.jobs.host import DATA, JobHost, host  # noqa: F401
+from tests.readiness.jobs.host import DATA, JobHost, host, make_config  # noqa: F401
 
 SCRIPTS = {
     "copy": "#!/bin/sh\n# mountpoint -q DATA || exit\nrsync -a --delete DATA/ /nas",
@@ -29,6 +30,11 @@ SCRIPTS = {
     "copy.py": "import shutil\nshutil.copytree('DATA', '/nas')",
     "trapping": "#!/bin/sh\nfinish() { tar c DATA; }\ntrap finish EXIT",
     "document": "#!/bin/sh\nsftp nas <<END\nexit\ndon't\nEND\ntar c DATA",
+    "busy": "#!/bin/sh\nlog() { :; }\ncopy() { tar c DATA; }\n" + "log\n" * shell.MAX_CALLS + "copy",
+    "deep": "#!/bin/sh\nf0() { :; tar c DATA; }\n"
+    + "".join(f"f{number + 1}() {{ :; f{number}; }}\n" for number in range(shell.MAX_DEPTH))
+    + f"f{shell.MAX_DEPTH}",
+    "repeating": "#!/bin/sh\n" + "ROOT/commented\n" * 200,
     "late": "#!/bin/sh\ntar c DATA\nmountpoint -q DATA || exit",
     "ignoring": "#!/bin/sh\nmountpoint -q DATA\ntar c DATA",
     "commented": "#!/bin/sh\n# tar c DATA\ntrue # DATA",
@@ -61,6 +67,8 @@ python3 ROOT/copy.py
 ROOT/trapping
 ROOT/document
 ROOT/late
+ROOT/busy
+ROOT/deep
 ROOT/ignoring
 su app -c 'ROOT/copy now'
 ROOT/guarded; tar c DATA
@@ -88,6 +96,7 @@ PRUNEPATHS="/tmp DATA" updatedb
 updatedb --prunepaths '/tmp DATA'
 ROOT/commented
 ROOT/recursive
+ROOT/repeating
 ROOT/guarded DATA/uploads
 ROOT/strict
 ROOT/dying
@@ -269,6 +278,26 @@ def test_search_is_repeated_only_after_a_job_script_or_link_has_changed(host: Jo
         assert not await is_found()
 
     asyncio.run(change_host())
+
+
+@pytest.mark.parametrize("bound", ["MAX_SCRIPTS", "MAX_NESTING", "MAX_CHARACTERS", "MAX_FILE_BYTES"])
+def test_job_beyond_a_bound_makes_the_readiness_unknown_until_it_is_guarded_or_accepted(
+    host: JobHost, monkeypatch: pytest.MonkeyPatch, bound: str
+) -> None:
+    host.write("copy", SCRIPTS["copy"])
+    host.write("outer", SCRIPTS["outer"])
+    table = host.write("etc/cron.d/job", "@daily root ROOT/outer")
+    monkeypatch.setattr(f"agent.readiness.jobs.trace.{bound}", 1)
+
+    hazards = asyncio.run(JobFinder(system.run_async).find_hazards(make_config(), "a", "shop"))
+    findings = sort_findings((), hazards, redact=str)
+    assert findings.is_compared  # The doubt prevents no return.
+    assert (findings.problems, len(findings.doubts)) == ([], 1)
+    assert f"--accept {table}" in findings.doubts[0]
+    assert host.find(table) == []
+    if bound != "MAX_CHARACTERS":  # That bound is too low even for the guard.
+        table.write_text(host.find()[0].guarded_line)
+        assert host.find() == []
 
 
 def test_search_outlasts_a_trace_that_a_busy_host_has_delayed(
