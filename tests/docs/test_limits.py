@@ -11,10 +11,12 @@ from agent.comm import reply_parts
 from agent.config import load
 from agent.notify import secretfile
 from agent.process import output
+from agent.protect.inspection import left_behind
 from agent.readiness import checker, hazards
 from agent.readiness.comparison import differences, fingerprint, host_names, needs, scope, usage
-from agent.readiness.essentials import code, examiner, owner
+from agent.readiness.essentials import code, examiner, owner, processes
 from agent.readiness.files import survey, surveyor
+from agent.readiness.left_behind import state
 from agent.reconfig import apply
 from agent.reconfig import history as versions
 from agent.server.routes import config_files, plan
@@ -48,6 +50,11 @@ LIMITS = {
     "Observed files that are not compared": [usage.MAX_OBSERVED_FILES],
     "Time for one pass over the compared files": [scope.SCAN_TIMEOUT_S],
     "Time for all code, or for a unit's processes": [owner.DISK_TIMEOUT_S],
+    "Time to find which processes of a unit differ": [processes.SELECTION_TIMEOUT_S],
+    "Time to search for a unit's data that would stay behind": [
+        state.TIMEOUT_S,
+        left_behind.SEARCH_TIMEOUT_S,
+    ],
     "Time for a search for hazards": [hazards.SEARCH_TIMEOUT_S],
     "Time for a single file, user or program": [fingerprint._TIMEOUT_S],
     "Time for the owner's reply; for a standby's whole check in `kage ready`": [

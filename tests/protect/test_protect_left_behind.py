@@ -49,6 +49,11 @@ def test_anonymous_volume_is_refused(site, monkeypatch):
     assert "`--volume DIRECTORY:/data`" in site.refuse(STATELESS)
 
 
+def test_search_that_runs_out_of_time_is_a_note_that_names_the_directory(site, state, monkeypatch):
+    monkeypatch.setattr(StateSearch, "in_unit", AsyncMock(return_value=LeftBehind(unfinished=state)))
+    assert f"ran out of time in {state}" in " ".join(site.succeed(STATELESS).split())
+
+
 def test_search_that_fails_is_a_note(site, monkeypatch):
     monkeypatch.setattr(StateSearch, "in_unit", AsyncMock(side_effect=OSError("the disk hangs")))
     assert "could not be examined: the disk hangs" in " ".join(site.succeed(STATELESS).split())

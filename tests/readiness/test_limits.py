@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import re
-import subprocess
 from unittest.mock import AsyncMock
 
 import pytest
 
 from agent.readiness.comparison.scope import Scope
-from agent.readiness.essentials import code, examiner, observations, owner, processes, used_owner
+from agent.readiness.essentials import code, examiner, observations, owner, used_owner
 from agent.readiness.essentials.units import UnitNeeds
 from agent.readiness.findings import sort_findings
 from tests.readiness.test_essentials import NEEDS, standby
@@ -98,15 +97,3 @@ async def test_observation_at_its_limit_is_unknown_until_a_part_is_accepted(pair
     pair.observe("many/a many/b z")
     assert [finding.certain for finding in await pair.check()] == [False]
     assert await pair.check(scope=Scope([pair.root / "many"])) == []
-
-
-def test_many_workers_hide_no_other_kind_of_process(monkeypatch):
-    monkeypatch.setattr(processes, "MAX_ALIKE_PROCESSES", 2)
-    children = [subprocess.Popen(["sleep", seconds]) for seconds in ("60", "60", "60", "61")]
-    try:
-        pids = [process.pid for process in children]
-        assert processes.select_processes(pids) == [*pids[:2], pids[3]]
-    finally:
-        for process in children:
-            process.kill()
-            process.wait()

@@ -468,8 +468,7 @@ def test_remedy_for_a_directory_in_run_survives_a_reboot():
 def test_holdings_are_the_written_files_sockets_and_archives_of_a_process(tmp_path, monkeypatch):
     monkeypatch.setattr(observations, "_SCRATCH", re.compile(r"/cache/app$"))
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(holdings, "MAX_DESCRIPTORS", None)
-    monkeypatch.setattr(holdings, "socket_inodes", lambda pids: set() if pids == [1] else {"7"})
+    monkeypatch.setattr(holdings, "find_own_sockets", lambda _pids: {"7"})
     listeners = [("7", f"{tmp_path}/socket"), ("7", "@abstract"), ("8", f"{tmp_path}/foreign")]
     monkeypatch.setattr(holdings.procfs, "read_unix_listeners", lambda _pid: listeners)
     Path("cache").mkdir()

@@ -15,7 +15,7 @@ from agent.protect.cluster import Cluster
 from agent.protect.inspection.advice import list_mount_points
 from agent.protect.inspection.application import Application
 from agent.readiness.comparison.scope import Scope
-from agent.readiness.left_behind.search import describe_volume_remedy, may_mount
+from agent.readiness.left_behind.search import describe_unfinished, describe_volume_remedy, may_mount
 from agent.readiness.left_behind.units import LeftBehind, StateSearch
 from agent.system.blocking import DiskRunner
 from agent.system.text import shell_word
@@ -23,6 +23,7 @@ from agent.terminal.sentences import Sentence
 from recovery_kits.systemd.unit import QUERY_ERRORS
 
 DISK_TIMEOUT_S = 60.0
+SEARCH_TIMEOUT_S = 50.0
 
 
 def require_none(cluster: Cluster, application: Application, new_data: Collection[str]) -> list[str]:
@@ -36,6 +37,9 @@ def require_none(cluster: Cluster, application: Application, new_data: Collectio
         cli = f"in the unit, {describe_volume_remedy(path)}; or add --accept {shell_word(path)}"
         hint = Sentence(message("hint-volume", place=path), cli=cli)
         raise StepError(Sentence(message("shortfall-volume", item=path)), hint, field="units")
+    if found.unfinished and not found.state:
+        reason = describe_unfinished(found.unfinished)
+        return [Sentence(message("note-state-unknown", name=application.name, why=reason))]
     if not found.state:
         return []
     paths = list(dict.fromkeys(str(state.path) for state in found.state))
@@ -71,9 +75,10 @@ async def _find(cluster: Cluster, application: Application, new_data: Collection
         scope=Scope(list(map(Path, accepted)), moving),
         other_storage=[Path(keys["mount_point"]) for _, _, keys in mounts if "mount_point" in keys],
         has_mounting_script=may_mount([resource.get("kit", "") for resource in resources], units),
+        timeout_s=SEARCH_TIMEOUT_S,
     )
-    # The kit of a database knows where its data is.
-    found = [await search.in_unit(unit.name) for unit in application.units if not unit.server]
-    return LeftBehind(
-        [state for item in found for state in item.state], [path for item in found for path in item.volumes]
-    )
+    found = LeftBehind()
+    for unit in application.units:
+        if not unit.server:  # The kit of a database knows where its data is.
+            found.extend(await search.in_unit(unit.name))
+    return found

@@ -11,16 +11,13 @@ from typing import NamedTuple
 
 from agent.readiness.comparison.usage import is_archive
 from agent.readiness.essentials.observations import find_archive, is_scratch, is_segment
-from agent.readiness.essentials.processes import select_processes
-from agent.readiness.essentials.units import shares_root
+from agent.readiness.essentials.processes import find_own_sockets, shares_root
 from agent.system.processes import procfs
 from agent.system.systemd.start_effects import StartEffects
 from agent.system.systemd.unit_properties import Properties, has_own_root
 from agent.system.text import is_nameable
-from recovery_kits.linux.sockets import socket_inodes
 
 PROPERTIES = ("PIDFile", "InactiveExitTimestampMonotonic")
-MAX_DESCRIPTORS = 65_536  # The limit for one process, which opens its lasting files first.
 
 
 class Holdings(NamedTuple):
@@ -36,7 +33,7 @@ class Holdings(NamedTuple):
 
 def find_holdings(properties: Properties, pids: Sequence[int]) -> Holdings:
     """Return the holdings of a unit with the processes `pids`."""
-    members = [] if has_own_root(properties) else list(filter(shares_root, select_processes(pids)))
+    members = [] if has_own_root(properties) else list(filter(shares_root, pids))
     opened = {entry for pid in members for entry in _list_open_files(pid)}
     kept = {path for path, is_writable in opened if is_writable}
     if members:
@@ -60,7 +57,7 @@ def _select(paths: set[str]) -> list[str]:
 def _list_open_files(pid: int) -> Iterator[tuple[str, bool]]:
     """Yield the paths that a process has open, each with whether the process may write to it."""
     with suppress(OSError):  # The process has exited.
-        for number, path in procfs.read_descriptors(pid, MAX_DESCRIPTORS):
+        for number, path in procfs.read_descriptors(pid):
             is_skipped = path.endswith(procfs.DELETED) or (is_scratch(path) and not is_segment(path))
             if path.startswith("/") and not is_skipped:
                 with suppress(OSError, KeyError):  # The file has been closed.
@@ -70,7 +67,7 @@ def _list_open_files(pid: int) -> Iterator[tuple[str, bool]]:
 
 def _list_sockets(pids: Sequence[int]) -> list[str]:
     # systemd creates the directory of a socket unit's socket.
-    inodes = socket_inodes(pids) - socket_inodes([1])
+    inodes = find_own_sockets(pids)
     with suppress(OSError):  # The process has exited.
         return [address for inode, address in procfs.read_unix_listeners(pids[0]) if inode in inodes]
     return []

@@ -15,8 +15,7 @@ import msgspec
 from agent.readiness.essentials.holdings import Holdings
 from agent.readiness.essentials.logins import Logins, find_pam_names
 from agent.readiness.essentials.observations import is_byproduct, is_transient
-from agent.readiness.essentials.processes import select_processes
-from agent.readiness.essentials.units import shares_root
+from agent.readiness.essentials.processes import shares_root
 from agent.system.processes import procfs
 from agent.system.systemd.unit_properties import Properties, has_own_root, parse_commands
 from agent.system.text import is_nameable
@@ -46,10 +45,10 @@ class Learned(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def inspect_unit(unit: str, properties: Properties, pids: Sequence[int], held: Holdings) -> Inspection:
-    """Return the inspection of a unit with the processes `pids` and the holdings `held`."""
+    """Return the inspection of a unit with the processes `pids`, oldest first, and the holdings `held`."""
     if has_own_root(properties):
         return Inspection([], [], [], [])
-    members = list(filter(shares_root, select_processes(pids)))
+    members = list(filter(shares_root, pids))
     mapped = set[str]()
     uids = set[int]()
     excluded = {*held.kept, *held.archives}
@@ -83,7 +82,7 @@ def _list_arguments(properties: Properties, pids: Sequence[int]) -> Iterator[str
     lines = [command.arguments for command in commands]
     if pids and any("$" in line for line in lines):
         with suppress(OSError):  # The process has exited.
-            lines.append(" ".join(procfs.read_command_line(min(pids))[1:]))
+            lines.append(" ".join(procfs.read_command_line(pids[0])[1:]))
     for word in set(_ABSOLUTE.findall(" ".join(lines))).difference(command.program for command in commands):
         path = re.sub(r"^/var/run/", "/run/", os.path.normpath(word))
         if os.path.exists(path) and not _ON_EVERY_HOST.fullmatch(path):  # noqa: PTH110 (never raises)

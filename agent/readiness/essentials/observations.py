@@ -12,7 +12,6 @@ import re
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from functools import cache
-from itertools import islice
 from pathlib import Path
 
 import msgspec
@@ -24,7 +23,6 @@ from agent.storage.stores import StoreKind
 from agent.system.files.atomic_file import replace_file
 from agent.system.text import is_nameable
 
-MAX_SEARCHED_LINKS = 1_000  # The number of entries in one directory.
 _UNPACKED = (".war", ".ear")  # A server unpacks these archives beside themselves.
 _VERSION = re.compile(r"[-_.]?\d+")
 _SCRATCH = re.compile(r"^/(dev|proc|sys)/|/(\.?caches?|te?mp|logs?)/")
@@ -102,7 +100,7 @@ def _find_links(directory: Path) -> dict[str, str]:
     """Return, by target, the links in a directory whose names differ from the target's only in a version."""
     found = dict[str, str]()
     with suppress(OSError), os.scandir(directory) as entries:
-        links = [entry.path for entry in islice(entries, MAX_SEARCHED_LINKS) if entry.is_symlink()]
+        links = [entry.path for entry in entries if entry.is_symlink()]
         for link in sorted(filter(is_nameable, links), key=lambda link: (len(link), link)):
             target = os.path.realpath(link)
             if _VERSION.sub("", target) == _VERSION.sub("", link):

@@ -29,6 +29,7 @@ from agent.readiness.essentials.code import CodeDigests, CodeTree, find_releases
 from agent.readiness.essentials.faults import FileUse, Permissions
 from agent.readiness.essentials.learning import Inspection, Learned, inspect_unit
 from agent.readiness.essentials.logins import Logins, describe_logins
+from agent.readiness.essentials.processes import select_processes
 from agent.readiness.essentials.units import PROPERTIES, UnitNeeds, describe_unit
 from agent.system.blocking import DiskRunner
 from recovery_kits.contract import Run
@@ -249,7 +250,7 @@ class HostEssentials:
         inspections = dict[str, Inspection]()
         for unit, (tag, status) in statuses.items():
             properties = await read_properties(self._run, unit, ("Id", *PROPERTIES, *holdings.PROPERTIES))
-            pids = await self.disk.run(status.pids)
+            pids = await self.disk.run(partial(select_processes, await self.disk.run(status.pids)))
             units.append(
                 await self.disk.run(partial(describe_unit, tag, status.name, properties, pids, scope=scope))
             )

@@ -102,7 +102,9 @@ class EssentialsCheck:
                     found = await self._check_list(owner, name, essentials, needs)
                 return [*found, *await self._check_accounts(owner, essentials, needs), *of_code]
         except (PeerUnavailableError, *QUERY_ERRORS) as error:
-            return [("", doubt(f"cannot check what the application needs on {owner}: {error}"))]
+            finding = doubt(f"cannot check what the application needs on {owner}: {error}")
+            remedy = "check again; if the error persists, resolve it, or `--accept` a large directory of code"
+            return [("", replace(finding, remedy=remedy))]
 
     async def describe(self, owner: NodeId, name: HierarchyId, needs: OwnerNeeds) -> list[Requirement]:
         """Return all that this standby needs. May raise PeerUnavailableError or `QUERY_ERRORS`."""

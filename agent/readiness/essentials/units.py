@@ -14,7 +14,7 @@ import msgspec
 from agent.readiness.comparison.fingerprint import DYNAMIC_IDS
 from agent.readiness.comparison.scope import Scope
 from agent.readiness.comparison.usage import find_loaded_code, find_log_directories
-from agent.readiness.essentials.processes import select_processes
+from agent.readiness.essentials.processes import find_own_sockets, shares_root
 from agent.system.processes import procfs
 from agent.system.systemd import start_effects
 from agent.system.systemd.start_effects import STARTS, StartEffects, list_programs
@@ -26,7 +26,7 @@ from agent.system.systemd.unit_properties import (
     split_list,
 )
 from agent.system.text import is_nameable
-from recovery_kits.linux.sockets import socket_inodes, tcp_listeners
+from recovery_kits.linux.sockets import tcp_listeners
 
 PROPERTIES = (
     *(
@@ -81,7 +81,6 @@ def describe_unit(
     """Return the needs of a unit with the processes `pids`. This blocks."""
     commands = parse_commands(properties, *STARTS)
     is_on_host = not has_own_root(properties)
-    pids = select_processes(pids)
     listeners = _find_listeners(pids)
     pids = [pid for pid in pids if shares_root(pid)]
     uids = {uid for pid in pids for uid in _read_uid(pid)}
@@ -142,14 +141,6 @@ def _belongs_to_host(path: str, scope: Scope) -> bool:
     return os.path.exists(path)  # noqa: PTH110 (never raises)
 
 
-def shares_root(pid: int) -> bool:
-    """Return whether a process knows files by the host's names, unlike one in a container."""
-    try:
-        return Path(f"/proc/{pid}/root").samefile("/")
-    except OSError:  # The process has exited.
-        return False
-
-
 def _read_uid(pid: int) -> Iterator[int]:
     """Yield the effective UID of a process. Its directory in /proc belongs to root after a change of UID."""
     with suppress(OSError):
@@ -190,7 +181,7 @@ def _list_log_directories() -> list[str]:
 
 def _find_listeners(pids: Collection[int]) -> list[Listener]:
     # systemd passes the sockets of a socket unit, which it may hold on a standby as well.
-    inodes = socket_inodes(pids) - socket_inodes([1]) if pids else set()
+    inodes = find_own_sockets(pids)
     sockets = tcp_listeners() if inodes else []
     listeners = {
         Listener(

@@ -77,7 +77,18 @@ class DataSearch:
             for tag in reversed(found)
             for hazard in self._describe(name, tag, found[tag])
         }
-        return sorted(unique.values(), key=lambda hazard: hazard[1].path)
+        unfinished = sorted({item.unfinished for item in found.values() if item.unfinished})
+        remedy = (
+            "if it holds data, replicate it; otherwise, list it or a directory above it in the hierarchy's "
+            "`unverified_paths`"
+        )
+        return [
+            *sorted(unique.values(), key=lambda hazard: hazard[1].path),
+            *(
+                (HAZARD_SEARCH, Finding(f"on {self._me}, {describe_unfinished(path)}", remedy, certain=False))
+                for path in unfinished
+            ),
+        ]
 
     async def find_local_storage(self, name: HierarchyId) -> list[Hazard]:
         """Return the filesystems whose source is certain to stay on this host. May raise OSError."""
@@ -171,6 +182,11 @@ class DataSearch:
 def may_mount(kinds: Sequence[str], units: Sequence[str]) -> bool:
     """Return whether a hierarchy with these kits and units may mount storage without a `filesystem`."""
     return any(kind in SCRIPT_KITS for kind in kinds) or any(unit.endswith(".mount") for unit in units)
+
+
+def describe_unfinished(directory: Path) -> str:
+    """Return the reason why a search has no result."""
+    return f"the search for data that would stay behind ran out of time in {directory}"
 
 
 def describe_volume_remedy(path: str) -> str:

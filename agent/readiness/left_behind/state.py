@@ -2,7 +2,8 @@
 
 Invariants:
 - No file is read, and no symbolic link is followed within a directory.
-- Each search visits a bounded number of entries, and never enters a network filesystem.
+- A search never enters a network filesystem.
+- A search omits no place and no entry, unless it has found state or names the directory in `unfinished`.
 """
 
 from __future__ import annotations
@@ -10,8 +11,9 @@ from __future__ import annotations
 import os
 import re
 import stat
+import time
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
@@ -26,8 +28,9 @@ from agent.system.files import user_paths
 from agent.system.text import is_nameable
 from recovery_kits.filesystem.mounts import read_mounts
 
-MAX_ENTRIES = 2_000  # The limit for one directory of an application, whose top entries come first.
-MAX_SEARCHED_DIRECTORIES = 2_000
+BATCH_ENTRIES = 2_000  # The search of a place ends with the first such batch that has state.
+MAX_FOUND = 50  # The whole search ends once it has found state in so many locations.
+TIMEOUT_S = 8.0
 MAX_DEPTH = 2  # The search for a user's directories reaches /srv/mail/alice and /var/www/site/uploads.
 ROOT = Path("/")
 # These directories hold the directories of many applications.
@@ -42,9 +45,13 @@ _FOREIGN = re.compile(
 _UNSEARCHED = ("/home", "/root", "/usr")
 _DATA_DIRECTORY = re.compile(r"data|uploads?|storage")
 _DATA_FILE = re.compile(r".*\.(sqlite3?|db|rdb|aof)")
+# A package manager fills these directories with code, and with test data that may be named like a database.
+_LIBRARIES = frozenset({"node_modules", "site-packages", "dist-packages"})
 _CREDENTIAL = re.compile(r".*\.(pem|crt|key)")
 # Other nodes see the same files on these filesystems, or the files are lost with a reboot anyway.
 _NOT_LOCAL = re.compile(r"nfs4?|cifs|smb3|ceph|lustre|gfs2|ocfs2|9p|virtiofs|fuse\..*|autofs|(tmp|ram)fs")
+
+_FileFilter = Callable[[str, os.DirEntry[str]], bool]
 
 
 class State(NamedTuple):
@@ -78,7 +85,9 @@ class Writer:
 class HostFiles:
     """The part of this host's files that neither follows a hierarchy, nor has been accepted."""
 
-    def __init__(self, scope: Scope, *, has_mounting_script: bool = False) -> None:
+    def __init__(
+        self, scope: Scope, *, has_mounting_script: bool = False, timeout_s: float = TIMEOUT_S
+    ) -> None:
         """Read the mount table. A script is taken to manage each mount that the host does not make itself."""
         mounts = [mount for mount in read_mounts() if not is_shared(Path(mount.mount_point))]
         at_boot = _list_boot_mounts() if has_mounting_script else ()
@@ -89,11 +98,13 @@ class HostFiles:
         ]
         self._moving = [Path(os.path.realpath(root)) for root in scope.moving]
         self._excluded = Scope([*scope.may_differ, *self._moving, *elsewhere])
+        self._deadline = time.monotonic() + timeout_s
+        self.unfinished: Path | None = None  # The directory in which the time ran out.
 
     def find_state(self, writer: Writer, places: Iterable[Place], written: Iterable[str] = ()) -> list[State]:
         """Return the outermost locations of state in `places`, and among the files that are open to write."""
         real = [found for place in places for found in self._resolve(place)]
-        found = [state for place in real for state in self._search(place, writer)]
+        found = list(islice((state for place in real for state in self._search(place, writer)), MAX_FOUND))
         for path in map(Path, written):
             with suppress(OSError):
                 if self._may_hold_state(path) and _is_content(path, path.lstat()):
@@ -101,7 +112,7 @@ class HostFiles:
                     found.append(self._locate(path, top if _is_for_state(path) else path))
         outermost = list[State]()
         for state in sorted(found):
-            if not any(state.path.is_relative_to(other.path) for other in outermost):
+            if not (outermost and state.path.is_relative_to(outermost[-1].path)):
                 outermost.append(state)
         return outermost
 
@@ -110,11 +121,9 @@ class HostFiles:
     ) -> Iterator[Path]:
         """Yield the outermost directories near the usual places of data to which some users may write."""
         pending = deque([(ROOT, 0)])
-        for _ in range(MAX_SEARCHED_DIRECTORIES):
-            if not pending:
-                return
+        while pending:
             parent, depth = pending.popleft()
-            for path, status in self._list(parent, only_directories=True):
+            for path, status in sorted(self._list(parent, parent, lambda _path, _entry: False)):
                 if str(path) in _UNSEARCHED or path in skipped:
                     continue
                 if is_shared(path):
@@ -131,16 +140,53 @@ class HostFiles:
                 if self._may_hold_state(real) and not is_shared(real):
                     yield place._replace(path=real)
 
-    def _search(self, place: Place, writer: Writer) -> Iterator[State]:
-        files = dict(islice(self._walk(place.path), MAX_ENTRIES))
-        own = {
-            path: status
-            for path, status in files.items()
+    def _search(self, place: Place, writer: Writer) -> list[State]:
+        """Return the state in the first batch of a place's entries that has any."""
+        is_for_state = _is_for_state(place.path) and (place.is_own or writer.uids is not None)
+        code_times = list[float]()
+        top = str(place.path)
+
+        def may_count(path: str, entry: os.DirEntry[str]) -> bool:
+            """Rule out most files of a large tree cheaply, because `_judge` takes much longer for each."""
+            directories = path.removeprefix(top).split("/")[1:-1]
+            is_suspect = (
+                is_for_state
+                or not directories
+                or any(map(_DATA_DIRECTORY.fullmatch, directories[:MAX_DEPTH]))
+                or (_DATA_FILE.fullmatch(entry.name) and "vendor" not in directories)
+            )
+            if code_times and not is_suspect:
+                return False
+            status = entry.stat(follow_symlinks=False)
+            if writer.uids is not None:
+                return status.st_uid in writer.uids
+            return bool(is_suspect) or status.st_mtime >= writer.started_at or _is_code(entry.name, status)
+
+        entries = (
+            (path, status)
+            for path, status in self._walk(place.path, may_count)
             if writer.uids is None or status.st_uid in writer.uids
-        }
+        )
+        while batch := list(islice(entries, BATCH_ENTRIES)):
+            own = dict(sorted(batch, key=lambda entry: (len(entry[0].parts), entry[0])))
+            code_times += [status.st_mtime for path, status in own.items() if _is_deployed(path, status)]
+            code_times[:] = sorted(code_times)[-1:]
+            if found := list(self._judge(place, writer, own, code_times, is_for_state=is_for_state)):
+                return found
+        return []
+
+    def _judge(
+        self,
+        place: Place,
+        writer: Writer,
+        own: Mapping[Path, os.stat_result],
+        code_times: Collection[float],
+        *,
+        is_for_state: bool,
+    ) -> Iterator[State]:
+        """Yield the state among some of the writer's files in a place."""
         candidates = [path for path in own if _is_content(path, own[path]) and not _is_setting(path)]
-        code_times = [status.st_mtime for path, status in own.items() if _is_deployed(path, status)]
-        if _is_for_state(place.path) and (place.is_own or writer.uids is not None):
+        if is_for_state:
             candidates += [path for path in own if _is_saved_text(path, own[path], writer)]
             yield from (self._locate(path, place.path) for path in candidates[:1])
             return
@@ -155,30 +201,38 @@ class HostFiles:
             elif _DATA_FILE.fullmatch(path.name) or (is_recent and _is_beside_work(path, place)):
                 yield State(path, path)
 
-    def _walk(self, top: Path) -> Iterator[tuple[Path, os.stat_result]]:
+    def _walk(self, top: Path, may_count: _FileFilter) -> Iterator[tuple[Path, os.stat_result]]:
         """Yield a file, or the entries below a directory from the top down."""
         with suppress(OSError):
             yield top, top.lstat()
         pending = deque([top])
         while pending:
-            for path, status in self._list(pending.popleft()):
+            for path, status in self._list(pending.popleft(), top, may_count):
                 yield path, status
-                if stat.S_ISDIR(status.st_mode):
+                if stat.S_ISDIR(status.st_mode) and not _is_deployed(path, status):
                     pending.append(path)
 
-    def _list(self, directory: Path, *, only_directories: bool = False) -> list[tuple[Path, os.stat_result]]:
-        """Return the entries of a directory, except hidden ones, backups and the files of Kagemusha."""
-        found = list[tuple[Path, os.stat_result]]()
+    def _list(
+        self, directory: Path, top: Path, may_count: _FileFilter
+    ) -> Iterator[tuple[Path, os.stat_result]]:
+        """Yield the subdirectories of a directory in `top`, and the files that may count.
+
+        Hidden entries, backups and the files of Kagemusha are omitted.
+        """
+        if self.unfinished:
+            return
+        prefix = str(directory).rstrip("/")
         with suppress(OSError), user_paths.pin_directory(directory) as pinned, os.scandir(pinned) as entries:
-            for entry in islice(entries, MAX_ENTRIES):
-                path = directory / entry.name
-                if only_directories and not entry.is_dir(follow_symlinks=False):
-                    continue
-                is_spare = entry.name.startswith(".") or "kagemusha" in entry.name or is_backup(entry.name)
-                if not is_spare and self._may_hold_state(path):
-                    with suppress(OSError):
-                        found.append((path, entry.stat(follow_symlinks=False)))
-        return sorted(found)
+            for entry in entries:
+                if time.monotonic() >= self._deadline:
+                    self.unfinished = top
+                    return
+                name = entry.name
+                with suppress(OSError):  # The entry has been deleted.
+                    if entry.is_dir(follow_symlinks=False) or may_count(f"{prefix}/{name}", entry):
+                        is_spare = name.startswith(".") or "kagemusha" in name or is_backup(name)
+                        if not is_spare and self._may_hold_state(path := directory / name):
+                            yield path, entry.stat(follow_symlinks=False)
 
     def _may_hold_state(self, path: Path) -> bool:
         inside = f"{path}/"
@@ -213,8 +267,15 @@ def _is_for_state(path: Path) -> bool:
 
 
 def _is_deployed(path: Path, status: os.stat_result) -> bool:
-    is_named = is_code(path.name) or is_page(path.name) or is_archive(path.name)
-    return stat.S_ISREG(status.st_mode) and (is_named or is_program(path.name, status))
+    """Return whether a file is code, or whether a directory holds only libraries or an unpacked archive."""
+    if stat.S_ISDIR(status.st_mode):
+        return path.name in _LIBRARIES or os.path.isfile(f"{path}.war")  # noqa: PTH113 (never raises)
+    return _is_code(path.name, status)
+
+
+def _is_code(name: str, status: os.stat_result) -> bool:
+    is_named = is_code(name) or is_page(name) or is_archive(name)
+    return stat.S_ISREG(status.st_mode) and (is_named or is_program(name, status))
 
 
 def _is_content(path: Path, status: os.stat_result) -> bool:

@@ -10,19 +10,19 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from agent.readiness.comparison.discovery import MAX_PROCESSES, read_properties
+from agent.readiness.comparison.discovery import read_properties
 from agent.readiness.comparison.scope import Scope, is_distributed
 from agent.readiness.essentials import holdings
-from agent.readiness.essentials.units import PROPERTIES, shares_root
+from agent.readiness.essentials.processes import select_processes, shares_root
+from agent.readiness.essentials.units import PROPERTIES
 from agent.readiness.left_behind.containers import find_volumes
-from agent.readiness.left_behind.state import HostFiles, Place, State, Writer
+from agent.readiness.left_behind.state import TIMEOUT_S, HostFiles, Place, State, Writer
 from agent.system.blocking import DiskRunner
 from agent.system.processes import procfs
 from agent.system.systemd.unit_properties import Properties, has_own_root, parse_commands, split_list
 from recovery_kits.contract import Run
 from recovery_kits.systemd.unit import query_unit
 
-MAX_PLACES = 50
 STATE_ROOT = Path("/var/lib")
 NOBODY = 65_534  # Unrelated programs share this user, so its files say nothing about one of them.
 _PROPERTIES = ("Id", "Environment", *PROPERTIES, *holdings.PROPERTIES)
@@ -38,6 +38,13 @@ class LeftBehind:
 
     state: list[State] = field(default_factory=list)
     volumes: list[str] = field(default_factory=list)  # The paths of a container's anonymous volumes.
+    unfinished: Path | None = None  # A directory in which the search ran out of time.
+
+    def extend(self, other: LeftBehind) -> None:
+        """Add the results of another search."""
+        self.state = list({state.path: state for state in (*self.state, *other.state)}.values())
+        self.volumes += other.volumes
+        self.unfinished = self.unfinished or other.unfinished
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,6 +56,7 @@ class StateSearch:
     scope: Scope  # The accepted paths, and the hierarchy's storage.
     other_storage: Collection[Path] = ()  # The storage of other hierarchies, which may share a user.
     has_mounting_script: bool = False  # A resource other than a `filesystem` may mount the storage.
+    timeout_s: float = TIMEOUT_S  # The time for one unit or container, which must be below that of `disk`.
 
     async def in_unit(self, name: str) -> LeftBehind:
         """Return what a unit, with the services that it wraps or triggers, would leave behind."""
@@ -59,26 +67,32 @@ class StateSearch:
                 continue
             properties = await read_properties(self.run, unit, _PROPERTIES)
             pids = await self.disk.run((status if unit == name else await query_unit(self.run, unit)).pids)
-            found.state += await self.disk.run(partial(self._search_unit, properties, pids[:MAX_PROCESSES]))
+            distinct = await self.disk.run(partial(select_processes, pids, with_mappings=False))
+            held = await self.disk.run(partial(holdings.find_holdings, properties, distinct))
+            found.extend(await self.disk.run(partial(self._search_unit, properties, pids, held)))
             container = _CONTAINER.search(properties["ExecStart"])
             if container and pids and properties["User"] in {"", "root"}:
-                inner = await self.in_container(container[1], container[2])
-                found.state += inner.state
-                found.volumes += inner.volumes
-        return LeftBehind(list({state.path: state for state in found.state}.values()), found.volumes)
+                found.extend(await self.in_container(container[1], container[2]))
+        return found
 
     async def in_container(self, engine: str, name: str) -> LeftBehind:
         """Return what a container of root would leave behind, or nothing if it does not exist."""
         volumes = await find_volumes(self.run, engine, name)
-        state = await self.disk.run(lambda: self._host_files().find_state(Writer(), volumes.places))
-        return LeftBehind(state, [path for path in volumes.anonymous if not self.scope.accepts(path)])
+        anonymous = [path for path in volumes.anonymous if not self.scope.accepts(path)]
+
+        def search() -> LeftBehind:
+            files = self._host_files()
+            return LeftBehind(files.find_state(Writer(), volumes.places), anonymous, files.unfinished)
+
+        return await self.disk.run(search)
 
     def _host_files(self) -> HostFiles:
-        return HostFiles(self.scope, has_mounting_script=self.has_mounting_script)
+        return HostFiles(self.scope, has_mounting_script=self.has_mounting_script, timeout_s=self.timeout_s)
 
-    def _search_unit(self, properties: Properties, pids: Sequence[int]) -> list[State]:
+    def _search_unit(
+        self, properties: Properties, pids: Sequence[int], held: holdings.Holdings
+    ) -> LeftBehind:
         files = self._host_files()
-        held = holdings.find_holdings(properties, pids)
         pids = list(filter(shares_root, pids))
         uids = _find_uids(properties, pids)
         names = split_list(properties["StateDirectory"])
@@ -91,10 +105,11 @@ class StateSearch:
             places += map(Place, directories)
         writer = Writer(uids=uids or None, started_at=held.started_at)
         written = [*held.kept, *held.segments]
-        further = files.find_state(writer, list(dict.fromkeys(places))[:MAX_PLACES], written)
-        return found + [
+        further = files.find_state(writer, dict.fromkeys(places), written)
+        found += [
             state for state in further if not any(state.path.is_relative_to(other.path) for other in found)
         ]
+        return LeftBehind(found, unfinished=files.unfinished)
 
 
 def _list_places(properties: Properties, pids: Sequence[int], *, is_root: bool) -> Iterator[Place]:

@@ -264,6 +264,14 @@ def read_mappings(process: ProcessId, prefixes: tuple[str, ...] = ("/",)) -> lis
     return [mapping for mapping in parse_mappings(process, content) if mapping.target.startswith(prefixes)]
 
 
+def read_mapped_files(process: ProcessId) -> set[tuple[bytes, bytes]]:
+    """Return the raw permissions and path of each mapped file, to compare processes quickly.
+
+    This can hang, as `read_command_line` can.
+    """
+    return set(re.findall(rb"(?m)^\S+ (\S+) \S+ \S+ \d+ +(/.*)", _read_records(_locate(process, "maps"))))
+
+
 def parse_mappings(process: ProcessId, content: bytes) -> Iterator[MemoryMapping]:
     """Yield the mappings of files among the lines from /proc/PID/maps of a process."""
     for line in content.split(b"\n"):

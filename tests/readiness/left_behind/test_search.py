@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from contextlib import closing
+from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
@@ -15,6 +17,8 @@ from agent.config.load import parse
 from agent.core.ids import HierarchyId, NodeId
 from agent.executor.factory import KitFactory
 from agent.readiness.comparison.needs import doubt
+from agent.readiness.findings import HAZARD_SEARCH
+from agent.readiness.left_behind import state
 from agent.readiness.left_behind.search import DataSearch, Setup
 from recovery_kits.contract import KitError
 from recovery_kits.filesystem import FilesystemKit
@@ -72,6 +76,17 @@ async def test_state_of_a_unit_is_a_hazard_until_it_is_replicated_or_accepted(ro
     assert await make_search(root, UNIT, [data]).find_state(APP) == []
     bound = filesystem("/srv/shop", f'device = "{data}"\noptions = "bind"')
     assert await make_search(root, UNIT + bound).find_state(APP) == [], "a source has a check of its own"
+
+
+@on_loop
+async def test_search_that_runs_out_of_time_is_a_doubt_until_its_remedy_is_followed(root, monkeypatch):
+    write(data := root / "var/lib/shop", "orders")
+    monkeypatch.setattr(state, "time", SimpleNamespace(monotonic=count(step=state.TIMEOUT_S).__next__))
+    ((about, finding),) = await make_search(root, UNIT).find_state(APP)
+    assert (about, finding.certain) == (HAZARD_SEARCH, False)
+    assert finding.problem.endswith(f"ran out of time in {data}")
+    assert "`unverified_paths`" in finding.remedy
+    assert await make_search(root, UNIT, [data]).find_state(APP) == []
 
 
 @on_loop

@@ -189,3 +189,26 @@ def test_directories_of_a_user_are_found_without_any_setting(root: Path) -> None
     files = HostFiles(Scope())
     assert list(files.find_directories({os.geteuid()}, (), [root / "srv/other"])) == [root / "var/lib/app"]
     assert list(files.find_directories({os.geteuid() + 1}, (), ())) == []
+
+
+@pytest.mark.parametrize(
+    ("place", "name", "expected"),
+    [
+        ("var/lib/app", "a/b/values", ["var/lib/app"]),
+        ("opt/app", "a/b/orders.sqlite3", ["opt/app/a/b/orders.sqlite3"]),
+        ("opt/app", "a/uploads/b/photo.png", ["opt/app/a/uploads"]),
+        ("opt/app", "a/b/photo.png", []),
+        ("opt/app", "vendor/a/tests/fixture.db", []),
+        ("opt/app", "venv/lib/site-packages/a/fixture.db", []),
+    ],
+)
+def test_state_is_found_behind_any_amount_of_code(root, monkeypatch, place, name, expected) -> None:
+    monkeypatch.setattr(state, "BATCH_ENTRIES", 3)
+    write(root / place, *(f"{number}.py" for number in range(6)), name, changed_at=STARTED_AT - 1)
+    assert find(root, place) == expected
+
+
+def test_code_far_below_a_share_does_not_hide_its_documents(root: Path, monkeypatch) -> None:
+    monkeypatch.setattr(state, "BATCH_ENTRIES", 3)
+    write(root / "srv/share", "a.odt", "b.odt", "a/b/c/macro.py", changed_at=STARTED_AT - 1)
+    assert find(root, "srv/share") == ["srv/share"]

@@ -74,3 +74,13 @@ async def test_directory_of_the_user_is_searched_without_any_setting(work: Path,
 @on_loop
 async def test_container_of_a_unit_is_inspected(work: Path, command: str) -> None:
     assert (await search(command)).volumes == ["/data"]
+
+
+@on_loop
+async def test_state_is_found_in_the_last_of_many_places(work: Path, tmp_path: Path) -> None:
+    places = [tmp_path / f"srv/site{number}" for number in range(60)]
+    for place in places:
+        write(place, "index.php")
+    write(places[-1], "orders.db")
+    found = await search(settings=f"ReadWritePaths={' '.join(map(str, places))}")
+    assert [state.path for state in found.state] == [places[-1] / "orders.db"]
