@@ -133,7 +133,7 @@ def build_jobs(agent: Agent, reloader: Reloader, socket_path: Path, staging: Sta
             restartable("settings", follower.run),
         ]
         needs = agent.readiness.needs
-        certificates = CertificateMonitor(agent.context, needs.scope, needs.declared)
+        certificates = CertificateMonitor(agent.context, needs.scope, needs.compared)
         jobs.append(restartable("certificates", certificates.run))
         outdated = OutdatedDataMonitor(
             agent.context,

@@ -19,7 +19,7 @@ from agent.readiness.essentials.owner import HostEssentials
 from agent.readiness.essentials.standby import EssentialsCheck
 from agent.readiness.essentials.used_owner import UsedPathsServer
 from agent.readiness.left_behind.search import DataSearch, Setup
-from recovery_kits.contract import ProvidesStorage, Run, Same
+from recovery_kits.contract import ProvidesStorage, Run
 
 
 class ApplicationFiles:
@@ -92,10 +92,6 @@ class ApplicationFiles:
     def scope(self, name: str) -> Scope:
         """Return what the comparison of a hierarchy's files excludes."""
         return self.needs.scope(name)
-
-    async def compared_items(self, name: str) -> list[Same]:
-        """Return, on the owner, the single items that the standbys compare."""
-        return await self.needs.compared_items(name)
 
     def storage_roots(self, name: str) -> list[Path]:
         """Return the directories that follow a hierarchy, with the bind mounts first."""

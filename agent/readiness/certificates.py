@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -13,9 +13,10 @@ from agent.core.effects import Kind
 from agent.core.ids import HierarchyId
 from agent.core.text.phrases import message
 from agent.readiness.checker import CERTIFICATE_WARNING_DAYS
+from agent.readiness.comparison.compared_list import ComparedList, Origin
 from agent.readiness.comparison.fingerprint import read_certificates
 from agent.readiness.comparison.scope import TREE, Scope
-from agent.readiness.comparison.usage import RENEWED_LINKS, is_required
+from agent.readiness.comparison.usage import RENEWED_LINKS
 from agent.runtime.context import ServiceContext
 from agent.system.blocking import DiskRunner
 
@@ -30,10 +31,10 @@ class CertificateMonitor:
         self,
         context: ServiceContext,
         scope_of: Callable[[str], Scope],
-        declared_of: Callable[[HierarchyId], Sequence[Path]] = lambda _name: (),
+        list_of: Callable[[HierarchyId], ComparedList],
     ) -> None:
         self._context, self._scope_of, self._disk = context, scope_of, DiskRunner(DISK_TIMEOUT_S)
-        self._declared_of = declared_of
+        self._list_of = list_of
         self._expiring = dict[tuple[Kind, str], datetime]()
 
     async def run(self) -> None:
@@ -48,11 +49,11 @@ class CertificateMonitor:
         context, config = self._context, self._context.config
         names = (spec.name for spec in config.cluster.hierarchies if context.me in spec.nodes)
         scopes = {name: self._scope_of(name) for name in names}
-        declared = {name: self._declared_of(name) for name in scopes}
+        lists = {name: self._list_of(name) for name in scopes}
         found = await self._disk.run(
             lambda: {
                 (kind, path): expiry
-                for path, kind in dict(_candidates(config, scopes, declared)).items()
+                for path, kind in dict(_candidates(config, scopes, lists)).items()
                 if (expiry := _imminent_expiry(Path(path)))
             }
         )
@@ -72,19 +73,18 @@ class CertificateMonitor:
 
 
 def _candidates(
-    config: Config, scopes: Mapping[HierarchyId, Scope], declared: Mapping[HierarchyId, Sequence[Path]]
+    config: Config, scopes: Mapping[HierarchyId, Scope], lists: Mapping[HierarchyId, ComparedList]
 ) -> Iterator[tuple[str, Kind]]:
     """Yield the files that may be certificates, and last those that a service uses. This blocks."""
     if config.console:
         yield str(config.console.table.certificate), Kind.CERTIFICATE_NOTE
     named = list[Path]()
     for name, scope in scopes.items():
-        entries = [*config.compare.get(name, ()), *filter(is_required, config.uses.get(name, ()))]
-        entries += declared[name]
+        entries = lists[name].paths()
         named += [entry for entry in entries if entry.name != TREE]
         named += [entry.with_name("cert.pem") for entry in entries if entry.parent.parent == RENEWED_LINKS]
         with suppress(OSError):  # The readiness check reports a directory that cannot be listed.
-            if RENEWED_LINKS / TREE in config.uses.get(name, ()):
+            if RENEWED_LINKS / TREE in lists[name].paths(Origin.USES):
                 named += RENEWED_LINKS.glob("*/cert.pem")
             files = scope.expand(entry for entry in entries if entry.name == TREE)
             yield from ((path, Kind.CERTIFICATE_NOTE) for path in files if not Path(path).is_symlink())

@@ -39,10 +39,13 @@ class StandbyFile(NamedTuple):
         return any(file == path or (path in file.parents and selects(path)) for path in map(Path, paths))
 
     def copy(self, client: AgentClient, *, overrides: bool = False) -> FileReport:
-        """Make the standby's file like the owner's. With `overrides`, also discard a newer change."""
+        """Make the standby's file like the owner's. With `overrides`, also discard a newer change.
+
+        The caller must have made sure that the file works on the standby, or have the operator's override.
+        """
         # The history of a surveyed file may be consulted only by the copy itself.
         is_forced = overrides and (self.change.needs_override or self.is_surveyed)
-        request = FileRequest("overwrite" if is_forced else "copy", self.hierarchy, self.difference)
+        request = FileRequest("overwrite" if is_forced else "copy-untested", self.hierarchy, self.difference)
         return client.files(self.node, request)
 
     def copy_back(self, client: AgentClient) -> FileReport:

@@ -13,9 +13,10 @@ from agent.notify import secretfile
 from agent.process import output
 from agent.protect.inspection import left_behind
 from agent.readiness import checker, hazards
-from agent.readiness.comparison import differences, fingerprint, host_names, needs, scope, usage
+from agent.readiness.comparison import differences, fingerprint, needs, scope, usage
 from agent.readiness.essentials import code, examiner, owner, processes
-from agent.readiness.files import survey, surveyor
+from agent.readiness.files import host_names, survey, surveyor
+from agent.readiness.jobs import schedules, trace
 from agent.readiness.left_behind import state
 from agent.reconfig import apply
 from agent.reconfig import history as versions
@@ -48,6 +49,12 @@ LIMITS = {
     "Differing files in the compared directories": [differences.MAX_JUDGED_FILES],
     "Code in one directory": [code.MAX_CODE_FILES, code.MAX_TOTAL_BYTES],
     "Observed files that are not compared": [usage.MAX_OBSERVED_FILES],
+    "An unguarded job, unless it is a package's unmodified one": [
+        trace.MAX_SCRIPTS,
+        trace.MAX_NESTING,
+        schedules.MAX_FILE_BYTES,
+        trace.MAX_CHARACTERS,
+    ],
     "Time for one pass over the compared files": [scope.SCAN_TIMEOUT_S],
     "Time for all code, or for a unit's processes": [owner.DISK_TIMEOUT_S],
     "Time to find which processes of a unit differ": [processes.SELECTION_TIMEOUT_S],

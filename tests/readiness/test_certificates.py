@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from agent.i18n import in_english
 from agent.readiness.certificates import CertificateMonitor
+from agent.readiness.comparison.compared_list import ComparedList
 from agent.readiness.comparison.scope import Scope
 from tests.support.services import make_conditions, make_config, make_context
 from tests.support.waiting import on_loop
@@ -39,7 +40,9 @@ async def test_certificate_is_reported_from_its_last_days_until_it_is_renewed(
 ) -> None:
     path, conditions = tmp_path / "cert.pem", make_conditions()
     config = make_config(console=SimpleNamespace(table=SimpleNamespace(certificate=str(path))))
-    watcher = CertificateMonitor(make_context("a", config, conditions=conditions), lambda _: Scope())
+    watcher = CertificateMonitor(
+        make_context("a", config, conditions=conditions), lambda _: Scope(), lambda _: ComparedList()
+    )
     await watcher.check()
     assert conditions.active() == [], "a node without the file runs no console"
     path.write_bytes(pem(age_days, days_left))
@@ -61,10 +64,12 @@ async def test_certificate_of_application_degrades_health_only_if_it_is_named(tm
     os.mkfifo(tmp_path / "pipe")
     cluster = SimpleNamespace(hierarchies=[SimpleNamespace(name="app", nodes=["a"])])
     compare, uses = (tmp_path / "compared", tmp_path / "**"), (tmp_path / "used", tmp_path / "pipe")
-    config, conditions = make_config(compare={"app": compare}, uses={"app": uses}), make_conditions()
+    config, conditions = make_config(), make_conditions()
     context = SimpleNamespace(me="a", config=replace(config, cluster=cluster), conditions=conditions)
     await CertificateMonitor(
-        context, lambda _: Scope([tmp_path / "accepted"]), lambda _: [tmp_path / "declared"]
+        context,
+        lambda _: Scope([tmp_path / "accepted"]),
+        lambda _: ComparedList(compare, uses, [tmp_path / "declared"]),
     ).check()
     health = {Path(item.subject).name: item.kind.lasting.health for item in conditions.active()}
     assert health == {"compared": "degraded", "used": "degraded", "declared": "degraded", "found": "healthy"}
@@ -77,7 +82,7 @@ async def test_certificate_of_renewed_site_degrades_health(tmp_path: Path, monke
     (tmp_path / "cert1.pem").write_bytes(pem(90, -1))
     (site / "cert.pem").symlink_to("../../cert1.pem")
     cluster = SimpleNamespace(hierarchies=[SimpleNamespace(name="app", nodes=["a"])])
-    config, conditions = make_config(compare={"app": (site / "**",)}), make_conditions()
+    config, conditions = make_config(), make_conditions()
     context = SimpleNamespace(me="a", config=replace(config, cluster=cluster), conditions=conditions)
-    await CertificateMonitor(context, lambda _: Scope()).check()
+    await CertificateMonitor(context, lambda _: Scope(), lambda _: ComparedList([site / "**"])).check()
     assert "degraded" in [item.kind.lasting.health for item in conditions.active()]

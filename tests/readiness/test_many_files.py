@@ -14,6 +14,7 @@ from agent.guided.steps import StepError
 from agent.protect.standbys.settings_comparison import Subject
 from agent.protect.standbys.size import require_comparable
 from agent.readiness.comparison import differences, file_cache, needs, scope, usage
+from agent.readiness.comparison.compared_list import ComparedList
 from agent.readiness.comparison.scope import TREE, LinkResolver, Scope
 from agent.readiness.essentials import code
 from tests.readiness.follow.test_follow_rounds import start_nodes  # noqa: F401 (a fixture)
@@ -80,7 +81,7 @@ def test_protect_refuses_too_many_files_unless_a_part_is_accepted(tmp_path, monk
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).touch()
     entries = {"compare": [], "uses": [], key: [f"{tmp_path}/{TREE}"]}
-    subject = Subject(hierarchy="web", units=["web.service"], scope=Scope(), **entries)
+    subject = Subject(hierarchy="web", units=["web.service"], scope=Scope(), compared=ComparedList(**entries))
     with pytest.raises(StepError, match="too many files to compare"):
         require_comparable(subject)
     require_comparable(replace(subject, scope=Scope([tmp_path / "more"])))

@@ -11,6 +11,7 @@ import pytest
 
 from agent.api.requests.files import FileReport, FileRequest, Requirement
 from agent.cli.show.needs import show_needs
+from agent.readiness.comparison.compared_list import ComparedList
 from agent.readiness.comparison.needs import Fingerprint, OwnerNeeds
 from agent.readiness.comparison.scope import Scope
 from agent.readiness.essentials.learning import Learned
@@ -34,7 +35,7 @@ def test_list_has_each_item_once_and_nothing_that_is_exempt():
         units=[unit],
         scope=Scope([Path("/opt/own")], [Path("/srv/data")]),
         used=UsedPaths(learned=Learned(opened=["/opt/table", "/opt/own/key"], arguments=arguments)),
-        trees=[Path("/etc/web/**")],
+        listed=ComparedList(declared=["/etc/web/**"]),
     )
     users = [Fingerprint("web", "user", "web", "uid 800"), Fingerprint("web", "user", "dynamic", "absent")]
     needs = OwnerNeeds(users, {}, 0, declared=["/etc/web/**"])
@@ -57,7 +58,7 @@ async def test_standby_lists_the_owners_compared_files(tmp_path):
         agents[0].readiness.needs._files = lambda _name: [file]
         (name,) = agents[0].node.context.machines
         report = await owner.submit(PEER, FileRequest("list", name))
-    assert Requirement(str(file), "has the owner's contents", "`compare` or `uses` lists it") in (
+    assert Requirement(str(file), "has the owner's contents", "`compare` lists it") in (
         report.requirements or ()
     ), report.error
 

@@ -107,6 +107,7 @@ class Pair:
         used_owner.UsedPathsServer(
             Mock(
                 disk=disk,
+                scope=lambda _name: Scope(),
                 find_holdings=AsyncMock(return_value={UNIT: self.held}),
                 find_learned=AsyncMock(return_value=self.learned),
             ),

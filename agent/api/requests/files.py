@@ -52,12 +52,13 @@ class Difference(msgspec.Struct, frozen=True):
 class FileRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A request to a standby. The other actions take a difference that the latest `compare` has reported.
 
-    `overwrite` is a `copy` that also discards a change that was made on an owner, and `copy-back` copies the
-    standby's file to the owner. `test` takes `paths` instead, and finds out whether the owner's versions of
-    those files would work on the standby. `list` takes neither, and returns all that the standby needs.
+    `test` takes `paths` instead, and finds out whether the owner's versions of those files would work on the
+    standby. `copy` applies that test to its one file, and `copy-untested` leaves it to the caller. So does
+    `overwrite`, which also discards a change that was made on an owner. `copy-back` copies the standby's file
+    to the owner. `list` takes no argument, and returns all that the standby needs.
     """
 
-    action: Literal["compare", "list", "test", "read", "copy", "overwrite", "copy-back"]
+    action: Literal["compare", "list", "test", "read", "copy", "copy-untested", "overwrite", "copy-back"]
     hierarchy: str
     difference: Difference | None = None
     paths: list[str] | msgspec.UnsetType = msgspec.UNSET
@@ -116,6 +117,9 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     survey: Survey | None = None  # None only beside an error.
     notes: list[str] = []  # the risks that only the owner can see
     images: list[Image] = []  # the container images that the units run
+    # The compared entries of `uses` and their files, which are printed and copied only by name.
+    uses: list[str] | msgspec.UnsetType = msgspec.UNSET
+    used_files: dict[str, FileState] | msgspec.UnsetType = msgspec.UNSET
 
 
 class FileContent(msgspec.Struct, frozen=True, kw_only=True):

@@ -16,8 +16,8 @@ from agent.core.model import Hierarchy
 from agent.executor.starts.start_guards import ManagedUnit, list_managed_units
 from agent.guided.steps import StepError
 from agent.protect.standbys.compared import compare_entries
+from agent.readiness.comparison.compared_list import ComparedList
 from agent.readiness.comparison.scope import Scope, selects
-from agent.readiness.comparison.usage import is_required
 from recovery_kits.contract import Finding
 
 DERIVING_RELEASE = (0, 8, 0)
@@ -137,6 +137,6 @@ def _find_default_entries(config: Config, spec: Hierarchy) -> tuple[NodeId | Non
         declared = compare_entries([unit.name for unit in units if unit.node == node], moving)
     except StepError as error:
         raise LookupError(f"{remedy} ({error})") from error
-    listed = [*config.compare.get(spec.name, ()), *filter(is_required, config.uses.get(spec.name, ()))]
+    listed = ComparedList(config.compare.get(spec.name, ()), config.uses.get(spec.name, ())).paths()
     scope = Scope(config.may_differ.get(spec.name, ()))
     return node, [entry for entry in declared if not (selects(listed, entry) or scope.accepts(entry))]

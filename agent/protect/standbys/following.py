@@ -20,9 +20,10 @@ from agent.guided.steps import Step
 from agent.protect import tables
 from agent.protect.cluster import Cluster
 from agent.protect.options import ProtectOptions
+from agent.readiness.comparison.compared_list import ComparedList, Origin
 from agent.readiness.comparison.fingerprint import is_credential
 from agent.readiness.comparison.scope import TREE, always_differs
-from agent.readiness.comparison.usage import RENEWED_LINKS, is_required
+from agent.readiness.comparison.usage import RENEWED_LINKS
 from agent.readiness.follow.staging import list_paths
 from agent.terminal.output import print_line, read_line
 from agent.terminal.sentences import Sentence
@@ -90,8 +91,9 @@ def _confirm(question: str) -> bool:
 
 def propose_entries(table: Mapping[str, Any]) -> list[str]:
     """Return the entries of a hierarchy's `uses` that hold certificates or keys, and that `compare` lacks."""
-    entries = [Path(entry) for entry in table.get("uses", ()) if entry not in table.get("compare", ())]
-    return [str(entry) for entry in entries if is_required(entry) and _holds_credentials(entry)]
+    compared = ComparedList(table.get("compare", ()), table.get("uses", ()))
+    named = compared.paths(Origin.COMPARE)
+    return [str(entry) for entry in compared.paths() if entry not in named and _holds_credentials(entry)]
 
 
 def _holds_credentials(entry: Path) -> bool:

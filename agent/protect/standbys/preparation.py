@@ -27,6 +27,7 @@ from agent.protect.inspection.application import Application
 from agent.protect.standbys import compared, following
 from agent.protect.standbys.settings_comparison import Comparison, Hold, SettingsComparer, Subject
 from agent.protect.standbys.size import require_comparable
+from agent.readiness.comparison.compared_list import ComparedList
 from agent.readiness.comparison.directions import describe_copy
 from agent.readiness.comparison.scope import Scope
 from agent.readiness.files import disk
@@ -158,8 +159,7 @@ class Preparation:
         return Subject(
             hierarchy=self._name,
             units=self._units,
-            compare=compare,
-            uses=uses,
+            compared=ComparedList(compare, uses),
             scope=Scope(list(accepted), list(map(Path, moving))),
             managed={*bindings.list_managed(hierarchies), *self._addresses},
             presumes=presumes,

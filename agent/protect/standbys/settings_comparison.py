@@ -27,6 +27,7 @@ from agent.core.ids import Tag
 from agent.core.text.phrases import Phrase, message
 from agent.guided.hosts.system import run_async
 from agent.guided.steps import StepError
+from agent.readiness.comparison.compared_list import ComparedList
 from agent.readiness.comparison.history import read_files
 from agent.readiness.comparison.packages import PackageDatabase
 from agent.readiness.comparison.scope import (
@@ -38,11 +39,10 @@ from agent.readiness.comparison.scope import (
     selects,
 )
 from agent.readiness.comparison.spares import find_spares
-from agent.readiness.comparison.usage import is_required
 from agent.readiness.files import disk, survey
 from agent.readiness.files.descriptions import differs_inside
 from agent.readiness.follow import coverage, loads
-from agent.readiness.follow.coverage import Coverage, Reader, Sources
+from agent.readiness.follow.coverage import Reader
 from agent.readiness.follow.owner import describe_needs, find_readers
 from agent.readiness.follow.proof import find_load_gap, find_package_versions
 from agent.readiness.follow.staging import list_paths
@@ -54,8 +54,7 @@ class Subject:
 
     hierarchy: str
     units: Sequence[str]
-    compare: Sequence[str]
-    uses: Sequence[str]
+    compared: ComparedList
     scope: Scope
     managed: Collection[str] = ()  # The addresses that move or will move.
     presumes: bool = False  # The settings that are named like the units are also compared.
@@ -100,11 +99,12 @@ class SettingsComparer:
         self._scope = subject.scope
         self._packages = PackageDatabase(run_async)
         self._readers = asyncio.run(self._find_readers())
-        self._used = [entry for entry in map(Path, subject.uses) if is_required(entry)]
-        self._required = [*map(Path, subject.compare), *self._used]
-        self._known = self._survey(self._used)
-        presumed = _presume_entries(subject.units) if subject.presumes else []
-        self._coverage = self._survey([*self._used, *presumed]) if presumed else self._known
+        self._required = subject.compared.paths()
+        sources = coverage.select_sources(subject.compared, self._readers)
+        self._known = self._coverage = coverage.survey(sources, self._scope)
+        if subject.presumes and (presumed := _presume_entries(subject.units)):
+            sources = sources._replace(observed=[*sources.observed, *presumed])
+            self._coverage = coverage.survey(sources, self._scope)
         self._instances = {
             reader: asyncio.run(loads.inspect_unit(run_async, reader.unit))
             for reader in self._readers
@@ -149,17 +149,6 @@ class SettingsComparer:
         for unit in self._subject.units:
             readers += await find_readers(run_async, self._packages, Tag(unit), unit, scope=self._scope)
         return readers
-
-    def _survey(self, observed: Sequence[Path]) -> Coverage:
-        sources = Sources(
-            readers=self._readers,
-            named=list(map(Path, self._subject.compare)),
-            declared=[entry for reader in self._readers for entry in reader.entries],
-            listings=(),
-            used=self._used,
-            observed=observed,
-        )
-        return coverage.survey(sources, self._scope)
 
     def _preview(self, node: str, request: PreviewRequest) -> Preview:
         request = replace(

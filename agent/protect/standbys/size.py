@@ -10,8 +10,7 @@ from agent.executor.starts.data_placement import resolve
 from agent.guided.steps import StepError
 from agent.protect.standbys.settings_comparison import Subject
 from agent.readiness.comparison.links import find_named_paths
-from agent.readiness.comparison.scope import TREE
-from agent.readiness.comparison.usage import classify, is_required
+from agent.readiness.comparison.usage import classify
 from agent.readiness.essentials.code import CodeTree, find_releases, find_served_directories, list_code
 from agent.terminal.sentences import Sentence
 
@@ -22,15 +21,13 @@ def require_comparable(subject: Subject) -> None:
     The observation comes later, so each file that the settings name is presumed to be read.
     """
     scope = subject.scope
-    uses = list(map(Path, subject.uses))
-    entries = [*map(Path, subject.compare), *filter(is_required, uses)]
+    entries = subject.compared.paths()
     try:
         settings = scope.expand(entries)
         named = map(resolve, find_named_paths(map(Path, settings)))
         read = {path: False for path in named if path.is_relative_to("/etc") and _is_file(path)}
         scope.expand([*entries, *classify(read, scope).entries])
-        code = [entry.parent for entry in uses if entry.name == TREE and not is_required(entry)]
-        for root in {*code, *find_served_directories(settings)}:
+        for root in {*subject.compared.code_directories(), *find_served_directories(settings)}:
             list_code(CodeTree(str(root), find_releases(root), has_pages=bool(scope.moving)), scope)
     except OSError as error:
         if error.errno == errno.E2BIG:  # The comparison itself reports any other error.

@@ -20,6 +20,7 @@ from agent.core.node import Node
 from agent.core.text.phrases import Phrase, Text, message
 from agent.executor.checks.check_runner import own_finding
 from agent.i18n import in_english
+from agent.readiness.comparison.compared_list import Origin
 from agent.readiness.comparison.directions import (
     describe_activation,
     describe_cause,
@@ -217,6 +218,7 @@ class DifferenceFinder:
         programs = [fact.name for fact in paths if fact.kind == "program"]
         notes = await self._upgrades.explain(owner, set(chain(*paths.values())), programs, any_order=True)
         found = list[tuple[str, Finding]]()
+        compared = self._needs.compared(name)
         of_kits = {fact.name for fact in paths if fact.about != COMPARE}
         groups = defaultdict[tuple[str, Change], dict[str, Change]](dict)
         for path in chain(*paths.values()):
@@ -229,7 +231,7 @@ class DifferenceFinder:
                 found += [(fact.about, Finding(notes[path], "", note=True)) for path in paths[fact]]
             else:
                 finding = _mismatch(fact, value, owner, name)
-                is_default = fact.about == COMPARE and self._needs.is_only_declared(name, fact.name)
+                is_default = fact.about == COMPARE and compared.find_origin(fact.name) is Origin.DECLARED
                 if is_default or _is_setting_elsewhere(fact):  # Neither may prevent a return.
                     finding = replace(finding, code=CheckId.SETTINGS_DIFFER)
                 if fact.kind in _COPIED_KINDS:

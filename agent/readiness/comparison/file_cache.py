@@ -11,10 +11,9 @@ import time
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
-from agent.readiness.comparison.file_facts import find_owner_names
+from agent.readiness.comparison.file_facts import MIN_AGE_S, find_owner_names
 from agent.readiness.comparison.scope import MAX_FILES, Scope
 
-MIN_AGE_S = 3.0
 MAX_CACHED_FILES = 2 * MAX_FILES
 
 T = TypeVar("T")
@@ -35,7 +34,9 @@ class FileCache(Generic[T]):
             self._values.pop(path, None)
             return self._read(path, scope)
         identity = status.st_dev, status.st_ino, status.st_size, status.st_ctime_ns
-        stamp = hash((identity, find_owner_names(status), frozenset(scope.settings(path))))
+        stamp = hash(
+            (identity, find_owner_names(status), frozenset(scope.settings(path)), scope.hashes_large_files)
+        )
         if (cached := self._values.get(path)) is not None and cached[0] == stamp:
             return cached[1]
         is_settled = time.time() - status.st_ctime > MIN_AGE_S

@@ -14,6 +14,7 @@ import hashlib
 import os
 import pwd
 import stat
+import threading
 import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
@@ -26,10 +27,14 @@ from pathlib import Path
 from agent.readiness.comparison.scope import Scope
 from agent.system.files import user_paths
 
-MAX_HASHED_BYTES = 64 * 1024 * 1024  # A larger file is compared by its size instead of its digest.
+MAX_HASHED_BYTES = 64 * 1024 * 1024  # The history has only the size of a larger file, and so has 0.7.0.
 MAX_HEAD_BYTES = 1024 * 1024
 NO_EXCLUSIONS = Scope()
+MIN_AGE_S = 3.0  # A second change within one tick of the clock could keep a file's status change time.
 _CHUNK_BYTES = 64 * 1024
+_MAX_LARGE_DIGESTS = 10_000
+_large_digests = dict[tuple[int, ...], str]()
+_large_lock = threading.Lock()
 
 
 class FileKind(Enum):
@@ -47,8 +52,8 @@ class Detail(Enum):
     USER = auto()  # the name, or the number if it has none
     GROUP = auto()
     WHOLE_DIGEST = auto()  # of the contents, whatever their size
-    SHARED_DIGEST = auto()  # of the contents without the settings that may differ, or of a large size
-    OWNED_DIGEST = auto()  # of the user, the group, the mode, and the input of `SHARED_DIGEST`
+    SHARED_DIGEST = auto()  # of the contents without the settings that may differ, or see `is_sized`
+    OWNED_DIGEST = auto()  # of the user, the group, the mode, and those contents or a large size
 
 
 _DIGESTS = frozenset({Detail.WHOLE_DIGEST, Detail.SHARED_DIGEST, Detail.OWNED_DIGEST})
@@ -66,11 +71,7 @@ class FileFacts:
     head: bytes = field(default=b"", repr=False)  # the first `MAX_HEAD_BYTES`, which may hold a secret
     settings: Collection[str] = ()  # the names of the settings that may differ
     details: Mapping[Detail, str] = field(default_factory=dict, repr=False)
-
-    @property
-    def is_large(self) -> bool:
-        """Return whether the file is compared by its size."""
-        return self.size > MAX_HASHED_BYTES
+    is_sized: bool = False  # The file is compared by its size.
 
 
 def read_facts(
@@ -138,6 +139,9 @@ def _read_open_file(descriptor: int, path: str, scope: Scope, details: Collectio
             break
     content = bytes(start)
     digests = _hash_contents(chain([content], chunks), status, path, scope, details=details)
+    is_large = status.st_size > MAX_HASHED_BYTES
+    if is_large and scope.hashes_large_files and Detail.SHARED_DIGEST in details:
+        digests[Detail.SHARED_DIGEST] = _hash_large_file(descriptor, status)
     return FileFacts(
         FileKind.REGULAR,
         mode=status.st_mode,
@@ -146,7 +150,25 @@ def _read_open_file(descriptor: int, path: str, scope: Scope, details: Collectio
         head=content[:MAX_HEAD_BYTES],
         settings=scope.settings(path),
         details=_describe_owner(status, details) | digests,
+        is_sized=is_large and not scope.hashes_large_files,
     )
+
+
+def _hash_large_file(descriptor: int, status: os.stat_result) -> str:
+    """Return the digest of a file. It is cached, because the reading may outlast a check."""
+    stamp = status.st_dev, status.st_ino, status.st_size, status.st_ctime_ns
+    with _large_lock:
+        if stamp in _large_digests:
+            return _large_digests[stamp]
+        is_settled = time.time() - status.st_ctime > MIN_AGE_S
+        with open(descriptor, "rb", closefd=False) as file:
+            file.seek(0)
+            digest = hashlib.file_digest(file, "sha256").hexdigest()
+        if is_settled:
+            if len(_large_digests) >= _MAX_LARGE_DIGESTS:
+                _large_digests.clear()
+            _large_digests[stamp] = digest
+        return digest
 
 
 def _hash_contents(

@@ -7,6 +7,7 @@ import re
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,14 +22,14 @@ from agent.core.node import Node
 from agent.core.protocol_version import DECLARED_FILES_VERSION, FILE_DIGESTS_VERSION
 from agent.decoding import convert
 from agent.executor.starts.takeover import KIT_TIMEOUT_S, Expectations, TakeoverVerifier
+from agent.readiness.comparison.compared_list import ComparedList, Treatment
 from agent.readiness.comparison.discovery import find_declared
 from agent.readiness.comparison.fingerprint import HostFacts
 from agent.readiness.comparison.links import DeployedLink, Deployment, compare_links, find_deployment
 from agent.readiness.comparison.moving import list_moving_directories
-from agent.readiness.comparison.scope import SCAN_TIMEOUT_S, TREE, Scope, selects
+from agent.readiness.comparison.scope import SCAN_TIMEOUT_S, Scope
 from agent.readiness.comparison.selinux import SelinuxCheck
 from agent.readiness.comparison.spares import Copies, find_copies
-from agent.readiness.comparison.usage import is_required
 from agent.readiness.hazards import Hazard, HazardSearches, find_hazards
 from agent.system.blocking import DiskRunner
 from recovery_kits.contract import Finding, Kit, Run, Same, VerifiesTakeover
@@ -37,7 +38,7 @@ from recovery_kits.systemd.unit import QUERY_ERRORS
 NEEDS_TIMEOUT_S = KIT_TIMEOUT_S + 10.0  # the time for the owner to return all that a standby needs
 COMPARE = "compare"  # the configuration key that lists additional files to compare
 USES = "uses"  # the subject of the findings about links
-ITEMS_TTL_S = 10.0  # the time for which `compared_items` reuses the items of a standby's check
+ITEMS_TTL_S = 10.0  # the time for which `compared_on_owner` reuses the items of a standby's check
 
 Kits = Callable[[], Mapping[Tag, Kit[Any]]]
 
@@ -76,6 +77,7 @@ class OwnerNeeds(msgspec.Struct, frozen=True, omit_defaults=True):
     storage: dict[str, str] = msgspec.field(default_factory=dict)  # what a standby must see, by filesystem
     # The entries that the owner's units and packages declare. They count like those of `compare`.
     declared: list[str] = msgspec.field(default_factory=list)
+    hashes_large_files: bool = False  # See `Scope`.
 
     def current_fingerprints(self) -> list[Fingerprint]:
         """Return `fingerprints` with the corrections applied."""
@@ -130,6 +132,7 @@ class NeedsCollector:
         self._files = files
         self._run = run
         self._declared = dict[HierarchyId, list[Path]]()
+        self._hashes_large_files = dict[str, bool]()  # The owner decides this.
         self._facts = facts
         self._verifier = verifier
         self._unverified_paths = unverified_paths
@@ -170,29 +173,28 @@ class NeedsCollector:
     def scope(self, name: str) -> Scope:
         """Return what the comparison of a hierarchy's files excludes."""
         moving = list(list_moving_directories(self._kits().values()))
-        return Scope(self._may_differ(HierarchyId(name)), moving)
+        return Scope(self._may_differ(HierarchyId(name)), moving, self._hashes_large_files.get(name, False))
 
-    def declared(self, name: HierarchyId) -> Sequence[Path]:
-        """Return the entries that the owner's units declared at the last check."""
-        return self._declared.get(name, ())
+    def compared(self, name: HierarchyId) -> ComparedList:
+        """Return the list of compared files, with what the owner's units declared at the last check."""
+        return ComparedList(self._files(name), self._uses(name), self._declared.get(name, ()))
 
-    def entries(self, name: HierarchyId) -> list[Path]:
-        """Return the entries of `compare` and the declared ones."""
-        return list(dict.fromkeys([*self._files(name), *self.declared(name)]))
-
-    def is_only_declared(self, name: HierarchyId, path: str) -> bool:
-        """Return whether the units declare a file that neither `compare` nor `uses` requires."""
-        listed = [*self._files(name), *filter(is_required, self._uses(name))]
-        return selects(self.declared(name), path) and not selects(listed, path)
+    async def compared_on_owner(self, name: HierarchyId) -> ComparedList:
+        """Return the owner's list, which also has the kits' items, and `uses` in the deployed release."""
+        if name not in self._served or time.monotonic() > self._served[name][0]:
+            await self._collect(name)
+        deployment = self._deployments.get(name, Deployment())
+        uses = [*deployment.translate(self._uses(name)), *(Path(link.path) for link in deployment.links)]
+        return replace(self.compared(name), uses=uses, kit_items=self._served[name][1])
 
     def record_declared(self, name: HierarchyId, needs: OwnerNeeds) -> None:
-        """Record the owner's declared entries on a standby, whose own units may declare others."""
+        """Record on a standby what the owner compares. The standby's own units may declare other entries."""
+        self._hashes_large_files[name] = needs.hashes_large_files
         self._declared[name] = list(map(Path, needs.declared))
 
     def trees(self, name: HierarchyId) -> list[Path]:
         """Return the entries whose files are compared by their contents, and their links by their targets."""
-        trees = [entry for entry in self.entries(name) if entry.name == TREE]
-        return [*trees, *filter(is_required, self._uses(name))]
+        return self.compared(name).paths(Treatment.LISTED)
 
     async def find_copies(
         self,
@@ -224,17 +226,6 @@ class NeedsCollector:
     def set_notes(self, notes: Mapping[HierarchyId, Sequence[Finding]]) -> None:
         """Replace the notes about this owner's data, which every standby's check repeats."""
         self._notes = notes
-
-    def current_uses(self, name: HierarchyId) -> list[Path]:
-        """Return, on the owner, the entries of `uses` and their links as of the last `compared_items`."""
-        deployment = self._deployments.get(name, Deployment())
-        return [*deployment.translate(self._uses(name)), *(Path(link.path) for link in deployment.links)]
-
-    async def compared_items(self, name: str) -> list[Same]:
-        """Return, on the owner, the single items that the standbys compare."""
-        if name not in self._served or time.monotonic() > self._served[name][0]:
-            await self._collect(name)
-        return self._served[name][1]
 
     async def compare_links(self, needs: OwnerNeeds, owner: NodeId) -> list[tuple[str, Finding]]:
         """Return, on a standby, the links that lead elsewhere than on the owner."""
@@ -293,18 +284,19 @@ class NeedsCollector:
             [tag for tag in self.tags(name) if tag in kits],
             self._unverified_paths(hierarchy),
         )
+        self._hashes_large_files[name] = not self._has_older_standby(hierarchy)
         doubts, results = await asyncio.gather(
             self._renew_declared(hierarchy),
             asyncio.gather(*(self._verifier.collect(cluster, kits, tag, unverified) for tag in tags)),
         )
         collected: dict[str, tuple[Expectations, list[Same]]] = dict(zip(tags, results, strict=True))
         expectations = {about: expected for about, (expected, _) in collected.items()}
-        items = [(COMPARE, Same("file", str(path))) for path in self.entries(hierarchy) if path.name != TREE]
+        items = [(COMPARE, Same("file", str(path))) for path in self.compared(hierarchy).items("file")]
         items += [(about, item) for about, (_, kit_items) in collected.items() for item in kit_items]
         scope, fingerprints, tree_files = self.scope(name), list[Fingerprint](), None
         items = [(about, item) for about, item in items if not scope.accepts(item.name)]
         began_s = time.monotonic()
-        served = [item for _, item in items]
+        served = [item for about, item in items if about != COMPARE]
         self._served[name] = began_s + ITEMS_TTL_S, served
         deployment = Deployment()
         copies = None
@@ -348,7 +340,8 @@ class NeedsCollector:
             selinux,
             corrections=[],
             copies=copies,
-            declared=list(map(str, self.declared(hierarchy))),
+            hashes_large_files=scope.hashes_large_files,
+            declared=list(map(str, self._declared.get(hierarchy, ()))),
         )
 
     async def _renew_declared(self, name: HierarchyId) -> list[Finding]:
@@ -365,7 +358,7 @@ class NeedsCollector:
             cause = str(error) or "the search timed out"
             problem = f"cannot find the units' configuration files on {self._node.state.me}: {cause}"
             # An inconclusive check would prevent a return, although the previous entries are compared.
-            return [Finding(problem, "", note=True) if self.declared(name) else doubt(problem)]
+            return [Finding(problem, "", note=True) if self._declared.get(name) else doubt(problem)]
         return []
 
     def _has_older_standby(self, name: HierarchyId) -> bool:

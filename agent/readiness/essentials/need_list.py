@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from agent.api.reports.readiness_checks import CheckId
 from agent.core.ids import HierarchyId, NodeId
+from agent.readiness.comparison.compared_list import ComparedList, Treatment
 from agent.readiness.comparison.discovery import PACKAGED_CODE
 from agent.readiness.comparison.links import find_named_paths
 from agent.readiness.comparison.needs import USES
@@ -89,8 +90,7 @@ class Subject:
     used: UsedPaths = field(default_factory=UsedPaths)
     compared: Collection[str] = ()  # The files that are compared by their contents.
     differing_code: Collection[str] = ()
-    uses: Sequence[Path] = ()
-    trees: Sequence[Path] = ()  # The entries of `compare` and `uses` that are compared by their contents.
+    listed: ComparedList = field(default_factory=ComparedList)
     code: Sequence[CodeTree] = ()
     code_files: Collection[
         str
@@ -165,7 +165,7 @@ def _list_used_files(subject: Subject) -> Iterator[Need]:
         if not (is_byproduct(path) or is_archive(path)):
             sources[path] = Source.WRITTEN
     covered = ("/etc/", *(f"{tree.root}/" for tree in subject.code))
-    entries = [*subject.uses, *subject.trees]
+    entries = subject.listed.paths(Treatment.LISTED, Treatment.CODE)
     for path in used.learned.logins.digests:
         yield Need(path, Rule.SAME, Source.PAM)
     for path in sorted(sources, key=lambda path: (not is_archive(path), is_distributed(path), path)):

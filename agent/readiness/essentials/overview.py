@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from agent.api.requests.files import Requirement
+from agent.readiness.comparison.compared_list import Origin, Treatment
 from agent.readiness.comparison.file_rules import ABSENT
 from agent.readiness.comparison.needs import COMPARE, OwnerNeeds
 from agent.readiness.comparison.scope import TREE
@@ -37,9 +38,7 @@ def describe_needs(subject: Subject, needs: OwnerNeeds, essentials: Essentials) 
 
 def _list_compared(subject: Subject, needs: OwnerNeeds) -> Iterator[Requirement]:
     def explain(path: str) -> str:
-        return (
-            "a unit or its package declares it" if path in needs.declared else "`compare` or `uses` lists it"
-        )
+        return (subject.listed.find_origin(path) or Origin.COMPARE).value
 
     for fact in needs.fingerprints:
         is_account = fact.kind in {"user", "group"}
@@ -47,7 +46,7 @@ def _list_compared(subject: Subject, needs: OwnerNeeds) -> Iterator[Requirement]
             item = f"{fact.kind} {fact.name}" if is_account or fact.kind == "locale" else fact.name
             reason = explain(fact.name) if fact.about == COMPARE else f"{fact.about} relies on it"
             yield Requirement(item, _RULES_BY_KIND[fact.kind], reason)
-    for entry in subject.trees:
+    for entry in subject.listed.paths(Treatment.LISTED):
         yield Requirement(str(entry), Rule.SAME.value, explain(str(entry)))
     for link in needs.links:
         yield Requirement(link.path, _RULES_BY_KIND["link"], "a unit or setting names a path through it")

@@ -116,6 +116,7 @@ class HostEssentials:
         self._holdings = dict[str, dict[str, holdings.Holdings]]()  # These expire with the units' needs.
         self._inspections = dict[str, dict[str, Inspection]]()  # So do these.
         self._digests = CodeDigests()
+        self.scope = needs.scope
         self.accounts = Accounts()
         self.disk = DiskRunner(DISK_TIMEOUT_S)
         rpc.register(GET_ESSENTIALS, self._handle_essentials_request)
@@ -137,7 +138,7 @@ class HostEssentials:
         inspections = self._inspections.get(name, {})
         logins = Logins()
         if pam_names := {pam_name for found in inspections.values() for pam_name in found.pam_names}:
-            files = [entry for entry in (*self._needs.entries(name), *self._uses(name)) if is_required(entry)]
+            files = [entry for entry in self._needs.compared(name).paths() if is_required(entry)]
             logins = await self.disk.run(partial(describe_logins, pam_names, files))
         return Learned(
             opened=sorted({path for found in inspections.values() for path in found.opened}),
@@ -149,10 +150,10 @@ class HostEssentials:
     async def code_entries(self, name: HierarchyId) -> list[Path]:
         """Return, on the owner, `DIRECTORY/**` for each directory of the code. May raise OSError."""
         scope = self._needs.scope(name)
-        uses = self._needs.current_uses(name)
-        entries = [entry for entry in uses if entry.name == TREE and not is_required(entry)]
+        compared = await self._needs.compared_on_owner(name)
+        entries = [directory / TREE for directory in compared.code_directories()]
         trees = self._needs.trees(name)
-        files = [item.name for item in await self._needs.compared_items(name) if item.kind == "file"]
+        files = [str(file) for file in compared.items("file") if not scope.accepts(str(file))]
 
         def find_served() -> list[Path]:
             settings = [path for path in (*files, *scope.expand(trees)) if path.startswith("/etc/")]

@@ -31,17 +31,19 @@ class CopyObstacles:
         name: HierarchyId,
         paths: Sequence[str],
         *,
+        arriving: Sequence[str],
         scope: Scope,
         fetch: Callable[[str], Awaitable[FileContent]],
     ) -> Obstacle | None:
         """Return the first obstacle to copying `paths` together, or None.
 
-        `fetch` returns the owner's version of a file. Raise ValueError if the owner cannot answer.
+        The `arriving` files count as present, and `fetch` returns the owner's version of a file.
+        Raise ValueError if the owner cannot answer.
         """
         proof = await self._context.rpc.call(owner, GET_RELIANCE, Query(name, "", list(paths)))
         if proof.error:
             raise ValueError(f"{owner}: {proof.error}")
-        obstacle = await self._disk.run(lambda: find_lack(proof, paths, paths, scope))
+        obstacle = await self._disk.run(lambda: find_lack(proof, paths, arriving, scope))
         words = proof.own_words
         if obstacle or not (proof.addresses or (words and (words.addresses or words.names))):
             return obstacle

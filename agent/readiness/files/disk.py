@@ -25,6 +25,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from agent.api.requests.files import MAX_FILE_BYTES, FileContent, FileState
+from agent.readiness.comparison.file_cache import FileCache
 from agent.readiness.comparison.file_facts import Detail, FileFacts, FileKind, find_owner_names, read_facts
 from agent.readiness.comparison.scope import Scope
 from agent.system.files import file_labels, user_paths
@@ -44,6 +45,14 @@ def read_file(path: Path, scope: Scope) -> tuple[FileState | None, bytes]:
     user_paths.resolve(path.parent)  # A file behind a user's link could not be replaced.
     facts = read_facts(path, scope, details)
     return describe_file(facts), facts.head[: MAX_FILE_BYTES + 1]
+
+
+def read_state(path: str, scope: Scope) -> FileState | None:
+    """Return the state of a file or None. Only a new or changed file is read."""
+    return _STATES.get(path, scope)
+
+
+_STATES = FileCache(lambda path, scope: read_file(Path(path), scope)[0])
 
 
 def describe_file(facts: FileFacts) -> FileState | None:

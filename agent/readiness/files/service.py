@@ -36,6 +36,7 @@ from agent.core.text.phrases import message
 from agent.executor.starts.data_placement import resolve
 from agent.i18n import in_english
 from agent.readiness.application_files import ApplicationFiles
+from agent.readiness.comparison.compared_list import Origin
 from agent.readiness.comparison.directions import describe_cause, describe_commands
 from agent.readiness.comparison.discovery import discover
 from agent.readiness.comparison.file_rules import VALID_UNTIL
@@ -96,8 +97,11 @@ class ConfigFiles:
 
     async def submit(self, node: NodeId, request: FileRequest) -> FileReport:
         """Have the standby `node` execute a request."""
-        if request.action in {"test", "list"} and self._context.protocol_version < COPY_TEST_VERSION:
-            return FileReport(error="a node runs an earlier release")
+        if self._context.protocol_version < COPY_TEST_VERSION:
+            if request.action in {"test", "list"}:
+                return FileReport(error="a node runs an earlier release")
+            if request.action == "copy-untested":  # Beside 0.7.0, no `copy` is tested.
+                request = replace(request, action="copy")
         if node == self._context.me:
             return await self._handle_request(request)
         try:
@@ -134,7 +138,7 @@ class ConfigFiles:
                 if request.action == "list":
                     return await self._list(name)
                 if request.action == "test":
-                    return await self._test(name, request.paths or [])
+                    return await self._test(name, request.paths or [], request.paths or [])
                 if request.difference is None:
                     return FileReport(error=f"the action {request.action} needs a difference")
                 if request.action == "copy-back":
@@ -153,7 +157,8 @@ class ConfigFiles:
         found = await self._disk.run(lambda: _find_differences(manifest, scope))
         upgraded = await self._files.upgrades.explain(owner, [difference.path for difference in found])
         differences = [difference for difference in found if difference.path not in upgraded]
-        surveyed, omissions = await self.surveyor.compare(name, owner, manifest, found)
+        in_uses = await self._disk.run(lambda: _find_used_differences(manifest, found, scope))
+        surveyed, omissions = await self.surveyor.compare(name, owner, manifest, found, in_uses=in_uses)
         self._compared[name] = basis, [*differences, *surveyed]
         used = [difference for difference in surveyed if difference.is_checked]
         changes = await self._find_changes(owner, name, manifest, [*found, *used])
@@ -218,12 +223,13 @@ class ConfigFiles:
         needs = await self._files.needs.fetch(owner, name)
         return FileReport(requirements=await self._files.essentials.describe(owner, name, needs))
 
-    async def _test(self, name: HierarchyId, paths: list[str]) -> FileReport:
+    async def _test(self, name: HierarchyId, paths: list[str], arriving: list[str]) -> FileReport:
         owner, _ = self._basis(name)
         obstacle = await self._obstacles.find(
             owner,
             name,
             paths,
+            arriving=arriving,
             scope=self._files.scope(name),
             fetch=lambda path: self._context.rpc.call(owner, GET_CONTENT, (name, path)),
         )
@@ -244,8 +250,13 @@ class ConfigFiles:
                 after = scope.merge(path, after, before)
             return FileReport(before=before, after=after)
         await self._require_copyable(path, source.package)
-        if action == "copy":
+        if action != "overwrite":
             await self._require_unchanged(owner, name, path)
+        if action == "copy" and difference.on_owner and context.protocol_version >= COPY_TEST_VERSION:
+            # The check goes on reporting the other differing files until the caller has copied them too.
+            others = [other.path for other in self._compared[name][1] if other.on_owner and other.is_checked]
+            if obstacle := (await self._test(name, [path], others)).obstacle:
+                raise ValueError(obstacle)
         self._require_compared(name, difference)  # This node may have taken over in the meantime.
         report = await self._replace(difference, source, scope, owner)
         await self._record_copy(owner, name, path)
@@ -317,7 +328,10 @@ class ConfigFiles:
                 manifest = await self._build_manifest(HierarchyId(name))
         except _ERRORS as error:
             return Manifest(error=describe_error(error))
-        surveyed = manifest.survey.files.items() if manifest.survey else ()
+        surveyed = [
+            *(manifest.survey.files if manifest.survey else {}).items(),
+            *(manifest.used_files or {}).items(),
+        ]
         self._offered[name] = {
             *manifest.files,
             *(path for path, state in surveyed if survey.is_copyable(state)),
@@ -335,18 +349,20 @@ class ConfigFiles:
         scope = self._files.scope(name)
         units = self._files.needs.units(name)
         application = await discover(self._files.run_command, self._files.packages, units, scope)
-        items = await self._files.compared_items(name)
-        accounts = await self._facts.fingerprints(item for item in application.accounts if item not in items)
-        listed = self._files.needs.entries(name)
+        compared = await self._files.needs.compared_on_owner(name)
+        accounts = await self._facts.fingerprints(
+            item for item in application.accounts if item not in compared.kit_items
+        )
+        listed = compared.paths(Origin.COMPARE, Origin.DECLARED)
         # The readiness check ignores a directory without the wildcard, and a drop-in that the owner lacks.
         directories = [*listed, *(Path(f"/etc/systemd/system/{unit}.d") for unit in units)]
         manifest = Manifest(
             checked=[
-                *map(str, listed),
-                *(item.name for item in items if item.kind == "file"),
+                *map(str, dict.fromkeys([*listed, *compared.items("file")])),
                 *self._files.needs.read_backups(name),
             ],
-            listings=[item.name for item in items if item.kind == "listing"],
+            listings=list(map(str, compared.items("listing"))),
+            uses=list(map(str, compared.paths(Origin.USES))),
             discovered=[*map(str, application.entries), *(str(entry / TREE) for entry in directories)],
             accounts=[
                 ("user" if item.kind == "user" else "group", item.name, value)
@@ -354,12 +370,15 @@ class ConfigFiles:
             ],
         )
         files = await self._disk.run(lambda: _read_states(manifest, scope))
-        used = [*map(str, self._files.needs.current_uses(name)), *application.in_use]
+        used_files = await self._disk.run(lambda: _read_used_states(manifest, scope))
+        used = [*map(str, compared.uses), *application.in_use]
         used += map(str, await self._files.host.code_entries(name) if units else ())
         named_images, notes = await images.find_images(self._files.run_command, application.commands)
         notes += await self.surveyor.find_host_named_data(name, scope)
         taken = await self.surveyor.take(used, scope)
-        return replace(manifest, files=files, survey=taken, notes=notes, images=named_images)
+        return replace(
+            manifest, files=files, used_files=used_files, survey=taken, notes=notes, images=named_images
+        )
 
     async def _handle_content_request(self, request: tuple[str, str]) -> FileContent:
         name, path = request
@@ -388,7 +407,24 @@ def _read_states(manifest: Manifest, scope: Scope) -> dict[str, FileState]:
         file for pattern in map(Path, manifest.listings) for file in pattern.parent.glob(pattern.name)
     ]
     paths = {*scope.expand(entries), *manifest.files}
-    return {path: state for path in paths if (state := disk.read_file(Path(path), scope)[0]) is not None}
+    return {path: state for path in paths if (state := disk.read_state(path, scope)) is not None}
+
+
+def _read_used_states(manifest: Manifest, scope: Scope) -> dict[str, FileState]:
+    paths = {*scope.expand(map(Path, manifest.uses or ())), *(manifest.used_files or ())}
+    return {path: state for path in paths if (state := survey.describe_used(path, scope)) is not None}
+
+
+def _find_used_differences(manifest: Manifest, found: list[Difference], scope: Scope) -> list[Difference]:
+    """Return the differences in the files of `uses`, except those that `compare` or a unit also lists."""
+    ours, theirs = _read_used_states(manifest, scope), manifest.used_files or {}
+    known = {*manifest.files, *(difference.path for difference in found)}
+    return [
+        Difference(path, theirs.get(path), ours.get(path), is_checked=True)
+        for path in sorted({*ours, *theirs} - known)
+        if survey.essentials(theirs.get(path)) != survey.essentials(ours.get(path))
+        and (path in theirs or selects(manifest.uses or (), path))
+    ]
 
 
 def _find_differences(manifest: Manifest, scope: Scope) -> list[Difference]:

@@ -150,7 +150,17 @@ def _describe(path: str, status: os.stat_result, scope: Scope) -> FileState | No
         return EXISTS if is_needed and "kagemusha" not in Path(path).name else None
     if stat.S_ISREG(status.st_mode) and (is_distributed(path) or status.st_size > MAX_FILE_BYTES):
         return FileState(shared_digest=str(status.st_size))
-    return disk.read_file(Path(path), scope)[0]
+    return disk.read_state(path, scope)
+
+
+def describe_used(path: str, scope: Scope) -> FileState | None:
+    """Return the state that the survey gives a file, whatever its limits. An unreadable file only exists."""
+    try:
+        return _describe(path, os.lstat(path), scope)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except OSError:
+        return EXISTS
 
 
 def find_differences(theirs: Survey, ours: Survey, known: Collection[str]) -> list[Difference]:

@@ -9,16 +9,17 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from agent.api.requests.files import TIMEOUT_S, Difference, Manifest, Survey
 from agent.core.ids import HierarchyId, NodeId
 from agent.readiness.application_files import ApplicationFiles
-from agent.readiness.comparison.host_names import HostNamedData
-from agent.readiness.comparison.scope import Scope, selects
-from agent.readiness.comparison.usage import is_required
+from agent.readiness.comparison.compared_list import Origin
+from agent.readiness.comparison.scope import TREE, Scope, selects
 from agent.readiness.files import survey
 from agent.readiness.files.descriptions import describe_error
+from agent.readiness.files.host_names import HostNamedData
 from agent.runtime.context import ServiceContext
 from agent.system.blocking import DiskRunner
 
@@ -62,33 +63,46 @@ class Surveyor:
             return Survey(omitted=dict.fromkeys(roots, describe_error(error)))
 
     async def compare(
-        self, name: HierarchyId, owner: NodeId, manifest: Manifest, found: Sequence[Difference]
+        self,
+        name: HierarchyId,
+        owner: NodeId,
+        manifest: Manifest,
+        found: Sequence[Difference],
+        *,
+        in_uses: Sequence[Difference],
     ) -> tuple[list[Difference], list[str]]:
-        """Return the differences beyond the manifest's own files, and notes on what was not compared."""
+        """Return the differences beyond the manifest's own files, and notes on what was not compared.
+
+        The differences `in_uses` come first, and no limit of the survey applies to them.
+        """
         if (theirs := manifest.survey) is None:
             return [], []
         ours = await self.take(theirs.entries, self._files.scope(name))
-        known = {*manifest.files, *(difference.path for difference in found)}
-        required = list(filter(is_required, self._context.config.uses.get(name, ())))
+        known = {*manifest.files, *(difference.path for difference in (*found, *in_uses))}
+        compared = self._files.needs.compared(name)
+        required = compared.paths(Origin.USES)  # An owner of 0.7.0 has these only in its survey.
 
         def compare() -> list[Difference]:
             differences = survey.find_differences(theirs, ours, known)
             marked = [replace(item, is_checked=selects(required, item.path)) for item in differences]
-            return sorted(marked, key=lambda item: not item.is_checked)
+            return [*in_uses, *sorted(marked, key=lambda item: not item.is_checked)]
 
+        room = len(in_uses) + survey.MAX_DIFFERENCES
         surveyed = await asyncio.to_thread(compare)
-        upgraded = await self._files.upgrades.explain(
-            owner, [item.path for item in surveyed[: survey.MAX_DIFFERENCES]]
-        )
+        upgraded = await self._files.upgrades.explain(owner, [item.path for item in surveyed[:room]])
         surveyed = [item for item in surveyed if item.path not in upgraded]
         reasons = {path: f"on {owner}, {reason}" for path, reason in theirs.omitted.items()} | ours.omitted
         paths_by_reason = defaultdict[str, list[str]](list)
         for path, reason in reasons.items():
-            paths_by_reason[reason].append(path)
-        notes = [f"cannot compare {', '.join(paths)}: {reason}" for reason, paths in paths_by_reason.items()]
-        if len(surveyed) > survey.MAX_DIFFERENCES:
-            notes.append(f"{len(surveyed) - survey.MAX_DIFFERENCES} more files differ than can be listed")
-        return surveyed[: survey.MAX_DIFFERENCES], notes
+            if manifest.uses is UNSET or not compared.find_origin(f"{path}/{TREE}"):
+                paths_by_reason[reason].append(path)
+        notes = [
+            f"cannot search {', '.join(paths)} for further differences: {reason}"
+            for reason, paths in paths_by_reason.items()
+        ]
+        if len(surveyed) > room:
+            notes.append(f"{len(surveyed) - room} more files differ than can be listed")
+        return surveyed[:room], notes
 
     async def find_host_named_data(self, name: HierarchyId, scope: Scope) -> list[str]:
         """Return a note if the top of a hierarchy's storage has data that is named after this host."""

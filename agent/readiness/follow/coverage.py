@@ -23,6 +23,7 @@ from typing import NamedTuple
 from agent.api.requests.files import MAX_FILE_BYTES, FileState
 from agent.core.ids import Tag
 from agent.executor.starts.data_placement import links_of
+from agent.readiness.comparison.compared_list import ComparedList, Origin
 from agent.readiness.comparison.file_cache import FileCache
 from agent.readiness.comparison.fingerprint import is_credential
 from agent.readiness.comparison.scope import (
@@ -69,6 +70,22 @@ class Sources(NamedTuple):
     listings: Sequence[Path]  # the kits' glob patterns
     used: Sequence[Path]
     observed: Sequence[Path]  # the key `uses`
+
+
+def select_sources(compared: ComparedList, readers: Sequence[Reader]) -> Sources:
+    """Return the sources of a hierarchy's coverage, given its list of compared files."""
+    named = compared.paths(Origin.COMPARE)
+    used = compared.paths(Origin.USES)
+    # A file outside /etc may be code.
+    settings = [file for file in compared.items("file") if file.is_relative_to(ETC)]
+    return Sources(
+        readers=readers,
+        named=[*named, *(entry / TREE for entry in named if entry.name != TREE)],
+        declared=[*(entry for reader in readers for entry in reader.entries), *settings],
+        listings=compared.items("listing"),
+        used=[*used, *compared.items("file", "link", "program")],
+        observed=used,
+    )
 
 
 class _Summary(NamedTuple):

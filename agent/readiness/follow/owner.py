@@ -21,12 +21,11 @@ from agent.api.requests.files import FileContent
 from agent.api.requests.follow import TIMEOUT_S, Listing, Proof, Query
 from agent.core.ids import HierarchyId, Tag
 from agent.readiness.application_files import ApplicationFiles
-from agent.readiness.comparison.discovery import discover
+from agent.readiness.comparison.discovery import find_declared
 from agent.readiness.comparison.history import read_files
 from agent.readiness.comparison.packages import PackageDatabase
 from agent.readiness.comparison.scope import TREE, Scope
 from agent.readiness.comparison.spares import find_agreed_spares
-from agent.readiness.comparison.usage import is_required
 from agent.readiness.comparison.versions import Version
 from agent.readiness.files import disk
 from agent.readiness.files.descriptions import describe_error
@@ -66,7 +65,7 @@ async def find_readers(
     readers = list[Reader]()
     for name in (*status.members, *status.activates, unit):
         own = status if name == unit else await query_unit(run, name)
-        entries = (await discover(run, packages, [name], scope)).entries
+        entries = await find_declared(run, packages, [name], scope)
         if name == unit:
             entries = [entry for entry in entries if not any(entry in other.entries for other in readers)]
         is_daemon = name.endswith(".service") and own.active == "active" and not own.is_wrapper
@@ -185,19 +184,7 @@ class SettingsOwner:
                 )
             elif config.resources[resource.tag].kit in _DATABASE_KITS:
                 readers.append(Reader(resource.tag, "", (), is_daemon=True))
-        items = await self._files.compared_items(name)
-        used = list(filter(is_required, self._files.needs.current_uses(name)))
-        files = [Path(item.name) for item in items if item.kind == "file"]
-        settings = [file for file in files if file.is_relative_to(coverage.ETC)]  # The others may be code.
-        named = config.compare.get(name, ())
-        return Sources(
-            readers=readers,
-            named=[*named, *(entry / TREE for entry in named if entry.name != TREE)],
-            declared=[*(entry for reader in readers for entry in reader.entries), *settings],
-            listings=[Path(item.name) for item in items if item.kind == "listing"],
-            used=[*used, *files, *(Path(item.name) for item in items if item.kind in {"link", "program"})],
-            observed=used,
-        )
+        return coverage.select_sources(await self._files.needs.compared_on_owner(name), readers)
 
     async def _current(self, query: Query) -> Coverage | None:
         """Return the coverage that a standby has listed, or None if it is outdated."""

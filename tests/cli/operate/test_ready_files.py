@@ -72,8 +72,8 @@ def test_named_link_brings_its_private_key_and_nothing_else(monkeypatch: pytest.
 @pytest.mark.parametrize(
     ("source", "code", "actions"),
     [
-        ([], 1, {"/etc/edited": "copy"}),
-        (["--from", "db-01"], 0, {"/etc/edited": "copy", "/etc/newer": "overwrite"}),
+        ([], 1, {"/etc/edited": "copy-untested"}),
+        (["--from", "db-01"], 0, {"/etc/edited": "copy-untested", "/etc/newer": "overwrite"}),
         (["--from", "db-02"], 0, {"/etc/newer": "copy-back"}),
         (["--from", "db-09"], 2, {}),
     ],
@@ -105,12 +105,12 @@ def test_standby_gets_no_file_of_a_change_that_may_not_work_there(
     differences = [Difference(path, FileState(digest="1"), None) for path in ("/etc/a", "/etc/b")]
     client = Mock()
     client.status.return_value = status(hierarchy())
-    reports = {"compare": FileReport(differences=differences), "test": result, "copy": FileReport()}
+    reports = {"compare": FileReport(differences=differences), "test": result, "copy-untested": FileReport()}
     client.files.side_effect = lambda _node, request: reports[request.action]
     monkeypatch.setattr(ready_files, "AgentClient", lambda _socket: client)
     assert main(["ready", "--copy", "--yes", *options]) == (0 if is_copied else 1)
     actions = [call.args[1].action for call in client.files.call_args_list]
-    assert actions.count("copy") == (2 if is_copied else 0)
+    assert actions.count("copy-untested") == (2 if is_copied else 0)
     assert is_copied or (result.obstacle or result.error) in capsys.readouterr().err
 
 

@@ -15,6 +15,7 @@ import pytest
 from agent.api.requests.follow import Listing, Query
 from agent.config.load import parse
 from agent.core.enums import Phase
+from agent.readiness.comparison.compared_list import ComparedList
 from agent.readiness.comparison.packages import Package
 from agent.readiness.comparison.scope import Scope
 from agent.readiness.comparison.versions import Version
@@ -79,8 +80,13 @@ class Owner:
         self.context.cluster.local_hierarchies = lambda: {"app": self.local}
         self.configure()
         self.readiness = Mock(scope=lambda _name: Scope(), run_command=self.run)
-        self.readiness.compared_items = AsyncMock(return_value=[])
-        self.readiness.needs.current_uses.return_value = []
+        self.uses = []
+        self.kit_items = []
+        self.readiness.needs.compared_on_owner = AsyncMock(
+            side_effect=lambda name: ComparedList(
+                self.context.config.compare.get(name, ()), self.uses, kit_items=self.kit_items
+            )
+        )
         self.readiness.history.versions = AsyncMock(return_value={})
         self.readiness.packages = AsyncMock(
             **{f"{query}.return_value": {} for query in ("owners", "installed", "conffiles", "files")}
@@ -195,7 +201,7 @@ async def test_item_of_a_kit_is_covered_only_if_it_is_a_file_in_etc(
     monkeypatch.setattr(coverage, "ETC", owner.home / "etc")
     (owner.home / directory).mkdir()
     (item := owner.home / directory / "item").touch()
-    owner.readiness.compared_items.return_value = [Same(kind, str(item)), Same("user", "shop")]
+    owner.kit_items = [Same(kind, str(item)), Same("user", "shop")]
     listing = await owner.call(GET_LISTING)
     assert (str(item) in listing.covered) == is_covered
     assert listing.needed == [str(item)] * (not is_covered)

@@ -232,6 +232,24 @@ async def test_copy_is_tested_like_a_followed_change(start_nodes, monkeypatch, h
 
 
 @on_loop
+async def test_plain_copy_through_the_api_refuses_what_works_only_on_the_owner(start_nodes, monkeypatch):
+    monkeypatch.setattr(bindings, "find_addresses", lambda *_: ["192.0.2.1"])
+    monkeypatch.setattr(coverage, "_VOLATILE", re.compile("/run/.*"))  # The test's files are in /tmp.
+    async with start_nodes() as nodes:
+        nodes.write("a", main=f"include {nodes.home}/app/new;", new="1", old="listen 192.0.2.1:80")
+        main, new, old = (await nodes.files.submit(PEER, FileRequest("compare", NAME))).differences
+
+        async def copy(action, difference):
+            return (await nodes.files.submit(PEER, FileRequest(action, NAME, difference))).error
+
+        assert (await copy("copy", main), await copy("copy", new)) == ("", "")
+        assert "only the owner can listen" in await copy("copy", old)
+        assert nodes.read("b")["old"] == "1"
+        assert await copy("copy-untested", old) == ""
+        assert nodes.read("b") == nodes.read("a")
+
+
+@on_loop
 async def test_change_that_may_still_follow_asks_for_a_reload_before_a_copy(start_nodes):
     async with start_nodes() as nodes:
         nodes.write("a", main="2")

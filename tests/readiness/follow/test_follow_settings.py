@@ -186,7 +186,7 @@ def test_offered_file_is_proved_by_the_units_that_are_named_like_it_or_name_it(e
 @on_loop
 async def test_owner_offers_and_serves_uses(tmp_path):
     owner = test_follow_owner.Owner(tmp_path)
-    owner.readiness.needs.current_uses.return_value = [tmp_path / "extra.conf", tmp_path / "gone.conf"]
+    owner.uses = [tmp_path / "extra.conf", tmp_path / "gone.conf"]
     owner.readiness.history.versions.return_value = dict.fromkeys(
         owner.paths("gone.conf", "other"), Version()
     )
