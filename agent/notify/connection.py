@@ -34,16 +34,21 @@ class AbortableConnection:
 
     def open(self, host: str, port: int, context: ssl.SSLContext | None = None) -> socket.socket:
         """Connect, perform a TLS handshake if `context` is given, and return the socket, which the caller
-        must close.
+        must close. A further call replaces the previous connection, and has the same deadline.
 
         Raise OSError on failure.
         """
         remaining_s = max(self._deadline - time.monotonic(), 0.001)
-        sock = socket.create_connection((host, port), timeout=remaining_s)
+        try:
+            sock = socket.create_connection((host, port), timeout=remaining_s)
+        except UnicodeError:  # The IDNA codec rejects an empty or overlong label.
+            raise OSError("the host name is invalid") from None
         try:
             with self._lock:
                 if self._aborted:
                     raise TimeoutError("the connection attempt timed out")
+                if self._handle is not None:
+                    self._handle.close()
                 self._handle = sock.dup()
             return context.wrap_socket(sock, server_hostname=host) if context else sock
         except OSError:
@@ -85,9 +90,15 @@ def tls_context(ca_file: Path | None) -> ssl.SSLContext:
     The function performs blocking disk I/O and raises OSError on failure.
     """
     if ca_file is None:
-        return ssl.create_default_context()
-    with openssl_path(ca_file) as path:
-        return ssl.create_default_context(cafile=path)
+        context = ssl.create_default_context()
+    else:
+        with openssl_path(ca_file) as path:
+            context = ssl.create_default_context(cafile=path)
+    # Python 3.13 has changed both defaults, and all nodes must trust the same servers. The strict mode
+    # rejects a private CA without a key usage, which is what `openssl req -x509` creates.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    return context
 
 
 def describe_connection_error(error: OSError) -> str:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import base64
 import logging
+import re
 import smtplib
 import socket
 from email.message import EmailMessage
@@ -21,6 +23,7 @@ from agent.notify.secretfile import read_secret
 from agent.system.blocking import BlockingRunner
 
 MAX_REPLY_LENGTH = 200  # the maximum length of a server reply in an error or log message
+_QUALIFIED_NAME = re.compile(r"(?!localhost\.)([a-z0-9-]+\.)+[a-z][a-z0-9-]*", re.ASCII | re.IGNORECASE)
 
 _log = logging.getLogger(__name__)
 
@@ -72,7 +75,7 @@ class SmtpDestination:
             if parameters.tls == "starttls":
                 server.starttls(context=tls_context(parameters.ca_file))
             if parameters.user is not None:
-                server.login(parameters.user, password)
+                server.authenticate(parameters.user, password)
             refused = server.send_message(mail, parameters.sender, parameters.to)
             server.putcmd("quit")  # The server has accepted the mail, so its reply to QUIT does not matter.
             return refused
@@ -84,7 +87,36 @@ class _SmtpClient(smtplib.SMTP):
     def __init__(self, connection: AbortableConnection, parameters: SmtpParameters) -> None:
         self._connection, self._parameters = connection, parameters
         # Pass the local host name, because smtplib would otherwise block on a DNS lookup to find it.
-        super().__init__(parameters.host, parameters.port_used, local_hostname=socket.gethostname())
+        name = socket.gethostname()
+        super().__init__(parameters.host, parameters.port_used, local_hostname=name)
+        if not _QUALIFIED_NAME.fullmatch(name):
+            # A client without a fully qualified name greets with its address (RFC 5321, section 4.1.4).
+            assert self.sock is not None
+            address = self.sock.getsockname()[0].partition("%")[0]
+            self.local_hostname = f"[IPv6:{address}]" if ":" in address else f"[{address}]"
+
+    def authenticate(self, user: str, password: str) -> None:
+        """Log in, also with credentials that are not ASCII, which smtplib cannot encode (RFC 4616)."""
+        if (user + password).isascii():
+            self.login(user, password)
+            return
+        self.ehlo_or_helo_if_needed()
+        offered = self.esmtp_features.get("auth", "").upper().split()
+        if "PLAIN" in offered:
+            mechanism, responses = "PLAIN", [f"\0{user}\0{password}"]
+        elif "LOGIN" in offered:
+            mechanism, responses = "LOGIN", [user, password]
+        else:
+            raise smtplib.SMTPException(
+                "the server offers neither AUTH PLAIN nor AUTH LOGIN, which a user name or password needs "
+                "that is not ASCII"
+            )
+        code, reply = self.docmd("AUTH", mechanism)
+        for response in responses:
+            if code == 334:
+                code, reply = self.docmd(base64.b64encode(response.encode()).decode())
+        if code != 235:
+            raise smtplib.SMTPAuthenticationError(code, reply)
 
     def connect(self, host: str = "", port: int = 0, source_address: object = None) -> tuple[int, bytes]:  # noqa: ARG002
         context = tls_context(self._parameters.ca_file) if self._parameters.tls == "tls" else None

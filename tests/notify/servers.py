@@ -27,12 +27,16 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 
-def make_certificate(directory: Path, name: str, address: str) -> tuple[Path, Path]:
-    """Create a self-signed certificate for one IP address or host name, and return the paths of the
-    certificate and its key.
+def make_certificate(
+    directory: Path, name: str, address: str, *, issuer: tuple[Path, Path] | None = None
+) -> tuple[Path, Path]:
+    """Create a certificate for one IP address or host name, and return the paths of the certificate and its
+    key. Without an `issuer`, it is self-signed.
     """
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+    issuer_name = x509.load_pem_x509_certificate(issuer[0].read_bytes()).subject if issuer else subject
+    issuer_key: Any = serialization.load_pem_private_key(issuer[1].read_bytes(), None) if issuer else key
     now = datetime.datetime.now(datetime.UTC)
     alternative = (
         x509.DNSName(address) if address.endswith(".test") else x509.IPAddress(ipaddress.ip_address(address))
@@ -40,14 +44,14 @@ def make_certificate(directory: Path, name: str, address: str) -> tuple[Path, Pa
     certificate = (
         x509.CertificateBuilder()
         .subject_name(subject)
-        .issuer_name(subject)
+        .issuer_name(issuer_name)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - datetime.timedelta(hours=1))
         .not_valid_after(now + datetime.timedelta(hours=1))
         .add_extension(x509.SubjectAlternativeName([alternative]), False)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), True)
-        .sign(key, hashes.SHA256())
+        .sign(issuer_key, hashes.SHA256())
     )
     paths = directory / f"{name}.pem", directory / f"{name}.key"
     paths[0].write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
@@ -114,14 +118,17 @@ class WebServerState:
 
 
 @contextmanager
-def web_server(context: ssl.SSLContext | None = None) -> Iterator[WebServerState]:
+def web_server(
+    context: ssl.SSLContext | None = None, *, receive: Callable[[bytes], int] | None = None
+) -> Iterator[WebServerState]:
+    """Run a web server. If `receive` is given, it gets each body and returns the status."""
     web = WebServerState()
 
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
             body = self.rfile.read(int(self.headers["Content-Length"]))
             # Read this first, because a test may change it as soon as it sees the request.
-            status = web.status
+            status = receive(body) if receive else web.status
             web.posts.append(Post(self.path, dict(self.headers), body))
             self.send_response(status)
             self.send_header("Content-Length", "2")
@@ -162,6 +169,7 @@ class SmtpServerState:
 
     tls: str = "none"  # "none" | "starttls" | "tls"
     login: tuple[str, str] | None = None
+    mechanisms: str = "PLAIN"
     # Reply overrides by command prefix, or for "greeting" and "taken" (the reply to the message body). An
     # empty reply closes the connection.
     replies: dict[str, str] = field(default_factory=dict)
@@ -233,7 +241,7 @@ class _SmtpSession:
         if self._state.tls == "starttls" and not self._encrypted:
             offers.append("STARTTLS")
         if self._state.login:
-            offers.append("AUTH PLAIN")
+            offers.append(f"AUTH {self._state.mechanisms}")
         for offer in offers[:-1]:
             self._reply(f"250-{offer}")
         self._reply(f"250 {offers[-1]}")
@@ -248,9 +256,18 @@ class _SmtpSession:
         self._file, self._encrypted = self._connection.makefile("rb"), True
 
     def _auth(self, line: str) -> None:
-        _, user, password = base64.b64decode(line.split()[2]).decode().split("\0")
+        _, mechanism, *initial = line.split()
+        if mechanism == "LOGIN":
+            user, password = self._challenge("VXNlcm5hbWU6"), self._challenge("UGFzc3dvcmQ6")
+        else:
+            response = base64.b64decode(initial[0]).decode() if initial else self._challenge("")
+            _, user, password = response.split("\0")
         self._state.logins.append(user)
         self._reply("235 yes" if (user, password) == self._state.login else f"535 not {password}")
+
+    def _challenge(self, prompt: str) -> str:
+        self._reply(f"334 {prompt}")
+        return base64.b64decode(self._file.readline()).decode()
 
     def _mail(self, line: str) -> None:
         self._sender, self._to = line, []

@@ -168,3 +168,45 @@ async def test_send_to_unresponsive_smtp_server_times_out() -> None:
     with raw_tcp_server(silence) as port:
         office = SmtpServerState(port=port)
         assert "127.0.0.1" in await send_error(smtp_destination(office, limit_ms=200))
+
+
+@pytest.mark.parametrize("mechanisms", ["PLAIN", "XOAUTH2 LOGIN"])
+@pytest.mark.parametrize(("user", "password"), [("kage", "pässwörd鍵"), ("影武者", "swordfish")])
+@on_loop
+async def test_credentials_that_are_not_ascii_are_sent_as_utf8(
+    certificate: tuple[Path, Path], tmp_path: Path, mechanisms: str, user: str, password: str
+) -> None:
+    path = tmp_path / "password"
+    path.write_bytes(password.encode())
+    path.chmod(0o400)
+    office = SmtpServerState(tls="starttls", login=(user, password), mechanisms=mechanisms)
+    with mail_server(office, certificate):
+        destination = smtp_destination(office, user=user, password_file=path, ca_file=certificate[0])
+        await destination.send(make_message())
+        office.login = (user, "another")
+        assert "rejected the login with code 535" in await send_error(destination)
+        office.mechanisms = "CRAM-MD5"
+        assert "neither AUTH PLAIN nor AUTH LOGIN" in await send_error(destination)
+    assert len(office.mails) == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "greeting"),
+    [
+        ("db-01.example.com", "db-01.example.com"),
+        *((name, "[127.0.0.1]") for name in ("db-01", "localhost.localdomain", "10.0.3.4", "影.example.com")),
+    ],
+)
+@on_loop
+async def test_greeting_has_qualified_name_or_address(
+    certificate: tuple[Path, Path], monkeypatch: pytest.MonkeyPatch, name: str, greeting: str
+) -> None:
+    monkeypatch.setattr(socket, "gethostname", lambda: name)
+    with mail_server(SmtpServerState(), certificate) as office:
+        await smtp_destination(office).send(make_message())
+    assert office.plaintext_commands[0] == f"ehlo {greeting}"
+
+
+@on_loop
+async def test_host_with_empty_label_is_reported() -> None:
+    assert "the host name is invalid" in await send_error(smtp_destination(SmtpServerState(), host="a..test"))

@@ -18,7 +18,7 @@ from agent.config.schema.notify import WebhookParameters
 from agent.notify.contract import NotSentError
 from agent.notify.webhook import SIGNATURE_HEADER, WebhookDestination
 from tests.notify.messages import make_message
-from tests.notify.servers import raw_tcp_server, server_context, web_server
+from tests.notify.servers import make_certificate, raw_tcp_server, server_context, web_server
 from tests.support.ports import free_port
 from tests.support.waiting import on_loop, until
 
@@ -72,6 +72,17 @@ async def test_https_webhook_requires_trusted_certificate(certificate: tuple[Pat
             webhook(web.port, scheme="https")
         )
         assert len(web.posts) == 1
+
+
+@on_loop
+async def test_private_ca_without_key_usage_is_trusted(tmp_path: Path) -> None:
+    authority, other = (make_certificate(tmp_path, name, "ca.test") for name in ("authority", "other"))
+    issued = make_certificate(tmp_path, "server", "127.0.0.1", issuer=authority)
+    with web_server(server_context(issued)) as web:
+        for trusted in (authority, issued):
+            await webhook(web.port, scheme="https", ca_file=trusted[0]).send(make_message())
+        assert "is not trusted" in await send_error(webhook(web.port, scheme="https", ca_file=other[0]))
+    assert len(web.posts) == 2
 
 
 @on_loop
