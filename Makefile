@@ -97,11 +97,13 @@ test-apps: setup-test+slow ## Damage the standbys of real applications, or compa
 test-mysql: mysql setup-test+slow ## Test the mysql kit against MySQL 8.0 and 8.4
 	$(PYTEST) -m long $(or $(ONLY),tests/kits/databases)
 
-# The tests expect their environment in .venv, so another Python needs another clone.
+# The tests expect their environment in .venv, so another Python needs another clone. Python comes from conda-forge.
 OTHER = $(CURDIR)/build/python/$(PYTHON_VERSION)
-test-python: python ## Run `make test demo`, or ONLY some tests, on the last commit with conda-forge's PYTHON_VERSION=3.11
+test-python: python ## Run `make test demo`, or ONLY some tests, on the last commit with PYTHON_VERSION=3.11 and the lowest dependencies
 	rm -rf "$(OTHER)/clone" && git -c advice.detachedHead=false clone --quiet . "$(OTHER)/clone"
 	cd "$(OTHER)/clone" && ../bin/python requirements/prepare.py lint test && \
+		$(PYTHON) -m pip install --quiet --no-compile --no-deps --require-hashes --only-binary :all: \
+			--requirement requirements/lowest.lock && \
 		$(if $(ONLY),$(BY_TEST) -m "quick or slow" $(ONLY),$(MAKE) test demo)
 
 test-long: lab lab-database lab-mariadb lab-wordpress lab-mediawiki lab-selinux lab-stock mysql postgresql setup-test+slow+long ## Run or resume the long tests before a release (select with SLICE="nfs kits")

@@ -3,6 +3,7 @@
 #   runtime.lock    the agent's runtime dependencies
 #   dev.lock        the runtime dependencies and all dependency groups
 #   GROUP.lock      one dependency group at the versions of dev.lock, for the targets in needs.toml
+#   lowest.lock     the runtime dependencies and the extras `mock` and `test`, at the lowest versions admitted
 #   systemd.lock    systemd-python, which is built from source
 #   installer.lock  uv, which installs all other lock files
 #   checkov.lock    checkov, which has a separate environment
@@ -20,6 +21,9 @@ compile dev.lock pyproject.toml --group dev --constraint requirements/runtime.lo
 for group in build aws lint test browser docs release; do
     compile "$group.lock" --group "$group" --constraint requirements/dev.lock --no-annotate
 done
+# boto3 is a thin layer over botocore, which has the models of the APIs, so both get boto3's lowest version.
+sed -n 's/^ *"boto3\(>=.*\)",$/botocore\1/p' pyproject.toml |
+    compile lowest.lock pyproject.toml - --extra test --resolution lowest-direct --no-annotate "$@"
 echo "uv>=0.14" | compile installer.lock - "$@"
 echo "systemd-python>=235" | compile systemd.lock - "$@"
 compile checkov.lock requirements/checkov.in "$@"

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
+from packaging.version import Version
 
 from requirements import prepare
 from tests.machines.machine import PROJECT
@@ -275,6 +276,18 @@ def test_lock_files_match_pyproject_and_each_other() -> None:
             assert wish.specifier.contains(locked[wish.name]), (
                 f"{wish} isn't what {name}.lock pins: run make lock"
             )
+
+
+def test_lowest_lock_pins_each_lower_bound() -> None:
+    project = tomllib.loads((PROJECT / "pyproject.toml").read_text())["project"]
+    extras, locked = project["optional-dependencies"], locked_versions("lowest")
+    for requirement in map(Requirement, (*project["dependencies"], *extras["mock"], *extras["test"])):
+        if requirement.name != project["name"]:
+            (bound,) = (item.version for item in requirement.specifier if item.operator in (">=", "=="))
+            assert Version(locked.get(requirement.name, "0")) == Version(bound), (
+                f"{requirement}: name a version that exists, delete lowest.lock, and run make lock"
+            )
+    assert locked["botocore"] == locked["boto3"]
 
 
 def test_extra_for_pip_repeats_test_groups_with_locked_moto() -> None:
