@@ -5,6 +5,7 @@ read.
 from __future__ import annotations
 
 import os
+import re
 import stat
 from pathlib import Path
 
@@ -42,6 +43,17 @@ def read_secret(path: Path) -> str:
     if UNREADABLE in line:
         raise NotSentError(f"{path} is not UTF-8 text", "save it as UTF-8")
     return line
+
+
+def read_routing_key(path: Path) -> str:
+    """Return the PagerDuty integration key in a secret file. Block and raise as `read_secret` does."""
+    key = read_secret(path).strip()
+    if not re.fullmatch(r"[!-~]{32}", key):
+        raise NotSentError(
+            f"the first line of {path} is not a PagerDuty integration key, which has 32 characters",
+            "write only the key of an Events API v2 integration on that line",
+        )
+    return key
 
 
 def _check(path: Path, status: os.stat_result) -> None:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from agent.config.schema.notify import NotifySetup, ScriptParameters, SmtpParameters, WebhookParameters
 from agent.notify.connection import tls_context
 from agent.notify.contract import NotSentError
-from agent.notify.secretfile import read_secret
+from agent.notify.secretfile import read_routing_key, read_secret
 from agent.system.blocking import BlockingRunner
 from agent.system.text import shell_word
 from recovery_kits.contract import Finding
@@ -34,7 +34,8 @@ def _check_destination(setup: NotifySetup) -> Iterator[Finding]:
             yield from _check_secret_file(smtp.password_file)
             yield from _check_ca_file(smtp.ca_file)
         case WebhookParameters() as webhook:
-            yield from _check_secret_file(webhook.secret_file)
+            read = read_routing_key if webhook.format == "pagerduty" else read_secret
+            yield from _check_secret_file(webhook.secret_file, read)
             yield from _check_ca_file(webhook.ca_file)
         case ScriptParameters() as script:
             if not os.access(script.command[0], os.X_OK):
@@ -45,10 +46,10 @@ def _check_destination(setup: NotifySetup) -> Iterator[Finding]:
                 )
 
 
-def _check_secret_file(path: Path | None) -> Iterator[Finding]:
+def _check_secret_file(path: Path | None, read: Callable[[Path], str] = read_secret) -> Iterator[Finding]:
     if path is not None:
         try:
-            read_secret(path)
+            read(path)
         except NotSentError as error:
             yield Finding(error.reason, error.hint or "store the secret in a separate file with mode 0400")
 

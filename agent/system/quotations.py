@@ -46,6 +46,7 @@ def find_element(markup: str, name: str) -> str:
     """Return the text of the first element called `name` in an XML or HTML document, or ""."""
     found = re.search(rf"<{name}(?: [^<>]*)?>([^<]*)</{name}>", markup, re.IGNORECASE)
     text = found[1].strip() if found else ""
+    # A secret can be masked only in its decoded form. An outlet that interprets `<` escapes it again.
     for entity, character in _ENTITIES.items():
         text = text.replace(entity, character)
     return text

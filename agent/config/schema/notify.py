@@ -23,8 +23,10 @@ from agent.core.protocol_version import OUTPUT_VERSION
 
 MAX_URL_LENGTH = 2_048  # In characters.
 _SMTP_PORTS = {"starttls": 587, "tls": 465, "none": 25}
+_SLACK_HOSTS = ("hooks.slack.com", "hooks.slack-gov.com")
 
 DestinationKind = Literal["sns", "ses", "smtp", "webhook", "script", "cloudwatch"]
+WebhookFormat = Literal["json", "slack", "teams", "pagerduty"]
 TopicArn = Annotated[
     str,
     Meta(
@@ -196,11 +198,19 @@ class WebhookParameters:
             "localhost or a loopback address."
         ),
     ] = field(repr=False)
+    format: Annotated[
+        WebhookFormat | None,
+        Meta(
+            description="The format of the requests. Defaults to `slack` for the URL of a Slack incoming "
+            "webhook, and otherwise to `json`.",
+            extra={"since": 8},
+        ),
+    ] = None
     secret_file: Annotated[
         Path | None,
         Meta(
-            description="A file whose first line is the key for signing each request with HMAC-SHA256. It "
-            "must have mode 0400."
+            description="A file whose first line is the key for signing each request with HMAC-SHA256, or "
+            "the integration key for the format `pagerduty`. It must have mode 0400."
         ),
     ] = None
     ca_file: CaFile = None
@@ -211,9 +221,24 @@ class WebhookParameters:
         """Return the webhook URL, split into its components."""
         return urlsplit(self.url)
 
+    @property
+    def format_used(self) -> WebhookFormat:
+        """Return the configured format, or the default for the URL.
+
+        An incoming webhook of Slack would interpret the `text` of the JSON format as markup. Slack's
+        workflows have other paths on the same hosts, and read the keys that their author has chosen.
+        """
+        is_slack = self.parts.hostname in _SLACK_HOSTS and self.parts.path.startswith("/services/")
+        return self.format or ("slack" if is_slack else "json")
+
     def __post_init__(self) -> None:
         if reason := _url_error(self.url):
             raise BadParameter("url", reason)
+        if self.format == "pagerduty" and self.secret_file is None:
+            raise BadParameter(
+                "format",
+                "PagerDuty needs an integration key. Set secret_file to a file that contains the key.",
+            )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -326,6 +351,16 @@ def _read_destination(
     cls: type[Any] = KINDS[settings.kind]
     reject_unknown(table, [*parameters_of(NotifyTable), *parameters_of(cls)], where, problems)
     parameters = read_known(cls, table, lambda key: (*where, key), problems)
+    if (
+        isinstance(parameters, WebhookParameters)
+        and parameters.format == "pagerduty"
+        and set(settings.notices) != {Kind.INCIDENT}
+    ):
+        problems.add(
+            (*where, "notices" if "notices" in table else "format"),
+            "PagerDuty can receive only incidents, because nothing would resolve the alert for another "
+            'event. Set notices = ["incident"].',
+        )
     return None if parameters is None else NotifySetup(name=name, table=settings, parameters=parameters)
 
 
