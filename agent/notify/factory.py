@@ -19,7 +19,7 @@ from agent.notify.contract import Destination
 from agent.notify.mail import SmtpDestination
 from agent.notify.pacing import TopicPacer
 from agent.notify.script import ScriptDestination
-from agent.notify.webhook import WebhookDestination
+from agent.notify.webhook.destination import WebhookDestination
 
 
 class RegionalSessions:

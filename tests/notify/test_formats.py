@@ -16,10 +16,10 @@ from agent.config.additions import find_additions
 from agent.config.schema.notify import WebhookParameters
 from agent.core.text.phrases import message
 from agent.notify.contract import NotSentError
-from agent.notify.formats import encode_pagerduty, encode_slack, encode_teams
 from agent.notify.incident import Topic
 from agent.notify.message import MAX_TEXT_LENGTH, NoticeMessage, dropped_message, one_line
-from agent.notify.webhook import SIGNATURE_HEADER, WebhookDestination
+from agent.notify.webhook.destination import SIGNATURE_HEADER, WebhookDestination
+from agent.notify.webhook.formats import encode_pagerduty, encode_slack, encode_teams
 from agent.system.quotations import replace_bodies
 from tests.notify.messages import make_message
 from tests.notify.servers import WebServerState, web_server

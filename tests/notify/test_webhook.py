@@ -16,7 +16,7 @@ import pytest
 
 from agent.config.schema.notify import WebhookParameters
 from agent.notify.contract import NotSentError
-from agent.notify.webhook import SIGNATURE_HEADER, WebhookDestination
+from agent.notify.webhook.destination import SIGNATURE_HEADER, WebhookDestination
 from tests.notify.messages import make_message
 from tests.notify.servers import make_certificate, raw_tcp_server, server_context, web_server
 from tests.support.ports import free_port

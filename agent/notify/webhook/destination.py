@@ -15,9 +15,9 @@ from agent.notify.connection import (
     tls_context,
 )
 from agent.notify.contract import NotSentError
-from agent.notify.formats import encode_pagerduty, encode_slack, encode_teams
 from agent.notify.message import NoticeMessage
 from agent.notify.secretfile import read_routing_key, read_secret
+from agent.notify.webhook.formats import encode_pagerduty, encode_slack, encode_teams
 from agent.system.blocking import BlockingRunner
 
 SIGNATURE_HEADER = (
