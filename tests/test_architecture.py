@@ -515,7 +515,11 @@ HOMES = {
     "expiry of a compared file": Home(
         r"\bparse_certificates\(",
         "agent/readiness/comparison/file_rules.py",
-        others=("agent/system/files/pem.py", "recovery_kits/haproxy/certificates/pem.py"),
+        others=(
+            "agent/system/files/pem.py",
+            "recovery_kits/haproxy/certificates/pem.py",
+            "agent/executor/checks/served_certificate.py",
+        ),
     ),
     "checks before a move": Home(
         r"\bTargetChecks\.|moves\.check_(target|outage|findings)\b",

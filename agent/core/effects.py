@@ -313,6 +313,11 @@ class Kind(DeclaredEnum):
     ACCOUNT_OK = "account-ok", MOMENTARY
     CLIENTS_CUT_OFF = "clients-cut-off", Lasting(health="down", on_owner=True)
     ADDRESS_MISSED = "address-missed", Lasting(health="down", on_owner=True)
+    # These four also open an outage. See `agent.health.client_faults`.
+    SUBNET_UNROUTED = "subnet-unrouted", Lasting(), 8
+    CERTIFICATE_OUTDATED = "certificate-outdated", Lasting(on_owner=True), 8
+    CLIENTS_WAITING = "clients-waiting", Lasting(on_owner=True), 8
+    CONNECTIONS_EXHAUSTED = "connections-exhausted", Lasting(on_owner=True), 8
     RESOURCE_SLOW = "resource-slow", Lasting()
     WRITES_STALLED = "writes-stalled", Lasting(health="down", ends_with="writes-resumed", on_owner=True)
     WRITES_RESUMED = "writes-resumed", MOMENTARY

@@ -20,6 +20,7 @@ from agent.health.incidents.reporter import IncidentReporter
 from agent.health.missed_addresses import MissedAddressMonitor
 from agent.health.space.gauge import Gauge
 from agent.health.space.monitor import SpaceMonitor
+from agent.health.waiting_clients import WaitingClientsMonitor
 from agent.pools.coordinator import Coordinator
 from agent.pools.cpu_usage import CpuSampler
 from agent.pools.health_policies import HierarchyHealth
@@ -125,6 +126,7 @@ def build_jobs(agent: Agent, reloader: Reloader, socket_path: Path, staging: Sta
         jobs += [
             restartable("unused routes", UnusedRoutes(agent.context, agent.aws).run),
             restartable("missed addresses", missed_addresses.run),
+            restartable("waiting clients", WaitingClientsMonitor(agent.context, lambda: agent.kits).run),
             restartable("store check", partial(agent.store_check.run, agent.readiness.check_soon)),
             restartable(
                 "unfinished commands", UnfinishedCommands(agent.context, agent.operations.records).run

@@ -31,6 +31,7 @@ from agent.api.reports.condition_view import ConditionView
 from agent.api.reports.evidence import Evidence
 from agent.api.reports.pools import PoolShown
 from agent.health.causes.causes import find_causes
+from agent.health.client_faults import advise
 from agent.health.headlines import with_problem_headline
 from agent.health.quorum_loss import count_voters
 from agent.health.replicas import stall_problems
@@ -351,8 +352,9 @@ def _condition_problem(status: StatusReport, id_: str, view: ConditionView, **va
             hierarchy and hierarchy.owner == view.node and interrupts_service(hierarchy.resources, [tag])
         )
         state = DOWN if is_needed else DEGRADED
+    shown: Values = {"text": view.text, **values}
     return Problem(
-        id=id_, values={"text": view.text, **values}, state=state, service=view.service, condition=view
+        id=id_, values=shown, state=state, service=view.service, condition=view, advice=advise(view)
     )
 
 

@@ -6,7 +6,7 @@ Invariants:
 - An accepted change counts as applied even if it is not visible yet. The resource is then in service and
   monitored, and an alarm is raised.
 - For `CONSISTENCY_WINDOW_S` after a change, a read that shows another state is inconclusive, even if an
-  earlier read showed the desired state.
+  earlier read showed the desired state. In that case, another writer is the likelier cause, and is named.
 
 Source: "Eventual consistency in the Amazon EC2 API" in the EC2 developer guide.
 """
@@ -39,14 +39,16 @@ class ChangeTracker:
     def __init__(self, kit: Kit[Any]) -> None:
         self._kit = kit
         self._stale_until_s = -math.inf
+        self._was_shown = False  # Whether a read has shown the desired state since the latest change.
 
     @property
     def may_be_stale(self) -> bool:
         """Return whether AWS may still return the state from before the latest change."""
         return time.monotonic() < self._stale_until_s
 
-    def record_change(self) -> None:
+    def record_change(self, *, is_shown: bool = False) -> None:
         """Record that AWS has accepted a change or shows it, which starts a new consistency window."""
+        self._was_shown = is_shown
         self._stale_until_s = time.monotonic() + CONSISTENCY_WINDOW_S
 
     def check(self, mismatch: str | None, *, everywhere: bool = False) -> Check:
@@ -57,12 +59,16 @@ class ChangeTracker:
         every node. Otherwise it is a failure.
         """
         if mismatch is None:
+            self._was_shown = True
             return Check.ok()
+        is_setting = isinstance(self._kit, AccountKit) and not everywhere
+        if is_setting and self._was_shown:
+            mismatch = f"another writer, such as Terraform, seems to have changed the setting: {mismatch}"
+        elif self.may_be_stale and not everywhere:
+            mismatch = f"AWS accepted the change, but its API still reports a different state: {mismatch}"
         if self.may_be_stale and not everywhere:
-            return Check.not_shown(
-                f"AWS accepted the change, but its API still reports a different state: {mismatch}"
-            )
-        if isinstance(self._kit, AccountKit) and not everywhere:
+            return Check.not_shown(mismatch)
+        if is_setting:
             return Check.drifted(mismatch)
         return Check.failed(mismatch, everywhere=everywhere)
 
@@ -87,7 +93,7 @@ class ChangeTracker:
         )
         if not visible:
             raise to_kit_error(kit, action, failure) from failure
-        self.record_change()
+        self.record_change(is_shown=True)
 
     async def verify(self, action: str, find_mismatch: Callable[[], Awaitable[str | None]]) -> None:
         """Record a change that AWS has just accepted and poll briefly for it. Raise NotShownYet if it is not
@@ -96,6 +102,7 @@ class ChangeTracker:
         self.record_change()
         if mismatch := await _poll_for_mismatch(find_mismatch, VERIFY_DELAYS_S):
             raise not_shown_error(self._kit, action, mismatch)
+        self._was_shown = True
 
 
 def not_shown_error(kit: Kit[Any], action: str, mismatch: str) -> NotShownYet:

@@ -42,6 +42,7 @@ from recovery_kits.contract import (
     Tools,
     WorksInPart,
 )
+from recovery_kits.databases.connection_slots import ConnectionSlots
 from recovery_kits.databases.listeners import Address, tcp_listeners
 from recovery_kits.databases.server import (
     DatabaseServer,
@@ -188,6 +189,7 @@ class DatabaseKit(
         )
         self._verified_listener: Process | None = None  # The main process that listens as configured.
         self._detected_port: int | None = None
+        self._slots = ConnectionSlots(tools)
         self._unit = ServerUnit(parameters.unit, tools) if parameters.unit else None
 
     @abstractmethod
@@ -287,6 +289,7 @@ class DatabaseKit(
             await self._stop()
 
     async def _stop(self) -> None:
+        self._slots.forget()
         if await self.server.is_running() and (problem := await self._shut_down()):
             self.tools.report_kill(
                 f"{self.program} is being stopped by force and may need crash recovery, because {problem}"
@@ -344,6 +347,7 @@ class DatabaseKit(
             if interruption := await self.interruption(time.monotonic()):
                 return Check.unknown(f"{self.program} is not ready yet: {interruption}")
             await asyncio.sleep(RETRY_INTERVAL_S)
+        self._slots.forget()
         return Check.failed(f"{self.program} is not running")
 
     def processes(self) -> Collection[int]:
@@ -549,6 +553,7 @@ class DatabaseKit(
 
         The unit's start job may still be running then. The following checks report its failure.
         """
+        self._slots.forget()
         await self._prepare_start(installed)
         if self._unit is None:
             await self._start(installed)

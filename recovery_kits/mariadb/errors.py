@@ -17,6 +17,7 @@ _ERROR = re.compile(
 # The server does not respond, is shutting down, or has terminated the check's session.
 _NOT_ACCEPTING = frozenset({2002, 2003, 2006, 2013, 1053, 1927})
 _CLIENT_CODES = (range(2000, 3000), range(5000, 6000))
+_TOO_MANY_CONNECTIONS = 1040
 _ACCESS_DENIED = frozenset({1045, 1524, 1698})
 _NOT_CURED_BY_MOVE = frozenset(
     {
@@ -31,6 +32,18 @@ _NOT_CURED_BY_MOVE = frozenset(
 _STATES_NOT_CURED_BY_MOVE = ("28", "40", "0A", "23", "25", "3D", "42")
 # ENOMEM, ENFILE, EMFILE, ENOSPC and EDQUOT, as quoted in the message of a storage error.
 _EXHAUSTION = re.compile(r"\b(?:errno|errcode|error):? (?:12|23|24|28|122)\b", re.IGNORECASE)
+
+
+def is_out_of_slots(output: str) -> bool:
+    """Return whether the server has rejected a client with "Too many connections"."""
+    error = _ERROR.search(output)
+    return error is not None and int(error["code"]) == _TOO_MANY_CONNECTIONS
+
+
+def is_in_first_line(output: str) -> bool:
+    """Return whether a client has failed in the first line of its statements."""
+    error = _ERROR.search(output)
+    return error is not None and error["in_query"] == " at line 1"
 
 
 def classify(program: str, user: str, output: str) -> Check | None:

@@ -28,6 +28,7 @@ from recovery_kits.contract import (
     Tools,
     VerifiesTakeover,
 )
+from recovery_kits.databases.connection_slots import MYSQL_QUERY
 from recovery_kits.databases.kit import (
     MIN_PROGRESS,
     PROGRESS_INTERVAL_S,
@@ -155,12 +156,23 @@ class MariadbKit(DatabaseKit[MariadbInstallation], VerifiesTakeover):
         ]
         # Only MariaDB's client uses TLS on a Unix socket, and MySQL's rejects this option.
         connection += ["--skip-ssl"] if Path(installed.client).name == "mariadb" else []
-        query = ("--batch", "--execute", self.parameters.query)
+        client = (installed.client, "--no-defaults", *connection, "--batch", "--execute")
         try:
-            await self._run_client(installed, installed.client, "--no-defaults", *connection, *query)
+            self._slots.record_output(await self._query_with_slots(installed, client))
         except CommandFailed as error:
+            if errors.is_out_of_slots(error.output):
+                self._slots.record_full()
             return errors.classify(self.program, installed.user, error.output.strip() or str(error))
         return Check.ok()
+
+    async def _query_with_slots(self, installed: MariadbInstallation, client: Sequence[str]) -> str:
+        """Run the query of the slots and then the check query, or that alone if the first fails."""
+        try:
+            return await self._run_client(installed, *client, f"{MYSQL_QUERY}\n{self.parameters.query}")
+        except CommandFailed as error:
+            if not errors.is_in_first_line(error.output):
+                raise
+        return await self._run_client(installed, *client, self.parameters.query)
 
     async def _find_socket(self, installed: MariadbInstallation) -> None:
         """Find the socket of the running server, whose configuration may have been edited since its start."""

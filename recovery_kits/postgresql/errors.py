@@ -11,6 +11,7 @@ from recovery_kits.contract import Check
 from recovery_kits.databases.kit import REJECTED
 from recovery_kits.postgresql import login
 
+TOO_MANY_CONNECTIONS = "53300"
 # The server is starting, stopping or restarting after a crash, or it has terminated the check's session.
 _NOT_ACCEPTING = (login.NO_RESPONSE, "57P01", "57P02", "57P03")
 _NOT_CURED_BY_MOVE = (

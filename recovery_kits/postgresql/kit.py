@@ -30,6 +30,7 @@ from recovery_kits.contract import (
     Tools,
     VerifiesTakeover,
 )
+from recovery_kits.databases.connection_slots import POSTGRESQL_QUERY
 from recovery_kits.databases.kit import DatabaseKit, DatabaseParameters, MissingPrerequisiteError
 from recovery_kits.databases.listeners import Address
 from recovery_kits.databases.server import summarize_output, work_done
@@ -190,8 +191,12 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation], VerifiesTakeover):
         )
 
     async def _run_query(self, installed: PostgresqlInstallation) -> Check | None:
-        result = await self._psql(installed, self.parameters.query)
-        return Check.ok() if isinstance(result, str) else result
+        # Only the last query determines the exit status of psql.
+        result = await self._psql(installed, POSTGRESQL_QUERY, self.parameters.query)
+        if not isinstance(result, str):
+            return result
+        self._slots.record_output(result)
+        return Check.ok()
 
     async def _check_addresses(
         self, installed: PostgresqlInstallation, bound: Collection[Address]
@@ -206,15 +211,16 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation], VerifiesTakeover):
         nodes = [address for addresses in self.tools.site.nodes.values() for address in addresses]
         return await asyncio.to_thread(self._addresses.check, setting, int(port), bound, nodes)
 
-    async def _psql(self, installed: PostgresqlInstallation, query: str) -> str | Check | None:
-        """Return the output of `query`, or the health that its failure implies (see `errors.classify`)."""
+    async def _psql(self, installed: PostgresqlInstallation, *queries: str) -> str | Check | None:
+        """Return the output of `queries`, or the health that a failure implies (see `errors.classify`)."""
         postmaster = await asyncio.to_thread(
             _read_pid_file, self.parameters.data, installed.user, self.server.last_scan
         )
         if postmaster is None or postmaster.status not in {"ready", "standby"}:
             return None
         connection = ("-h", postmaster.host, "-p", postmaster.port, "-U", installed.user, "-d", "postgres")
-        psql = (str(installed.programs / "psql"), *connection, "-v", "VERBOSITY=verbose", "-XwAtqc", query)
+        commands = (argument for query in queries for argument in ("-c", query))
+        psql = (str(installed.programs / "psql"), *connection, "-v", "VERBOSITY=verbose", "-XwAtq", *commands)
         try:
             return await self._run_client(installed, *psql)
         except CommandFailed as error:
@@ -228,6 +234,8 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation], VerifiesTakeover):
                 return Check.unknown(
                     f"PostgreSQL is running, but psql exited with code {error.code}", output=message
                 )
+            if sqlstate == errors.TOO_MANY_CONNECTIONS:
+                self._slots.record_full()
             return errors.classify(sqlstate, message)
 
     async def _recovery_progress(self) -> str:

@@ -1,7 +1,7 @@
-"""Persistent cache of the route tables that the last `route_tables_by` search found.
+"""Persistent cache of the route tables that the last `route_tables_by` search found, and of their subnets.
 
 The cache lets a restore update the routes without waiting for a search, and lets a check detect that a route
-was deleted from a table.
+was deleted from a table, or that a subnet has lost it.
 
 Invariants:
 - A corrupt or oversized cache file is logged, set aside and treated as empty.
@@ -23,8 +23,18 @@ from agent.storage.stores import StoreKind
 from recovery_kits.route.tables import TableId
 
 MAX_TABLES = 1_000  # The default AWS quota is 200 route tables per VPC.
-MAX_FILE_BYTES = 65_536
+MAX_SUBNETS = 1_000  # The default AWS quota is 200 subnets per VPC.
+MAX_FILE_BYTES = 262_144
 DISK_TIMEOUT_S = 0.5
+
+
+@dataclass(frozen=True)
+class ClientSubnet:
+    """A subnet that has or has had the route."""
+
+    id: str
+    table: str  # The last table in which the cluster has provided the route for it.
+    unrouted_in: str = ""  # Its present table, if that lacks the route.
 
 
 @dataclass(frozen=True)
@@ -37,6 +47,7 @@ class SearchResult:
     tables: Annotated[tuple[TableId, ...], Meta(max_length=MAX_TABLES)] = ()
     # The tables of earlier results that have lost both their tag and their route to a node.
     lost: Annotated[tuple[TableId, ...], Meta(max_length=MAX_TABLES)] = ()
+    subnets: Annotated[tuple[ClientSubnet, ...], Meta(max_length=MAX_SUBNETS)] = ()
 
 
 class SearchCache:
@@ -66,7 +77,9 @@ class SearchCache:
     ) -> None:
         """Cache a search result, save it if it has changed, and log any change in the set of tables."""
         before = await self.load()
-        self._current = SearchResult(self._query, interface, vpc, tables[:MAX_TABLES], lost[:MAX_TABLES])
+        self._current = replace(
+            before, interface=interface, vpc=vpc, tables=tables[:MAX_TABLES], lost=lost[:MAX_TABLES]
+        )
         if self._current == before:
             return
         if before.tables != self._current.tables:
@@ -74,6 +87,16 @@ class SearchCache:
                 f"the search found the route tables {', '.join(tables)} "
                 f"(previously: {', '.join(before.tables) or 'none'})"
             )
+        await self._save()
+
+    async def store_subnets(self, subnets: tuple[ClientSubnet, ...]) -> None:
+        """Cache the client subnets, and save them if they have changed."""
+        before = await self.load()
+        self._current = replace(before, subnets=subnets[:MAX_SUBNETS])
+        if self._current != before:
+            await self._save()
+
+    async def _save(self) -> None:
         try:
             await self._file.save()
         except OSError as error:
@@ -83,8 +106,10 @@ class SearchCache:
         """Use the stored result of this search. After a newer result, its other tables may have been lost."""
         if stored.of != self._query:
             return
+        subnets = {subnet.id: subnet for subnet in (*stored.subnets, *self._current.subnets)}
         if not self._current.tables:
             self._current = stored
         else:
             lost = {*stored.tables, *stored.lost, *self._current.lost}.difference(self._current.tables)
             self._current = replace(self._current, lost=tuple(sorted(lost))[:MAX_TABLES])
+        self._current = replace(self._current, subnets=tuple(subnets.values())[:MAX_SUBNETS])

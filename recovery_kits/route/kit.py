@@ -41,9 +41,11 @@ from recovery_kits.contract import (
     Tools,
     WorksInPart,
 )
+from recovery_kits.route.cache import ClientSubnet
 from recovery_kits.route.parameters import RouteParameters
 from recovery_kits.route.permissions import permissions
 from recovery_kits.route.search import Tables
+from recovery_kits.route.subnets import SubnetSearch
 from recovery_kits.route.tables import TABLE_MISSING, PrefixListId, RouteTable, destination_parameter
 from recovery_kits.route.validation import (
     foreign_route_finding,
@@ -87,6 +89,8 @@ class RouteKit(AccountKit[RouteParameters]):
     def __init__(self, parameters: RouteParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
         self._tables = Tables(parameters, tools)
+        self._subnets = SubnetSearch(parameters)
+        self._target = ""  # The target of the routes at the last search for subnets.
         self._settling = ChangeTracker(self)
         self._drops_packets = False  # Whether the source/dest check was enabled when it was last read.
 
@@ -173,6 +177,26 @@ class RouteKit(AccountKit[RouteParameters]):
     async def audit(self, aws: Aws) -> list[Finding]:
         """Validate the resource, treating every missing tag as a problem, and cache the tables."""
         return await self._inspect(aws, self._tables.with_session(aws), is_audit=True)
+
+    async def find_subnets(self, aws: Aws) -> tuple[ClientSubnet, ...]:
+        """Return the state of the subnets that have had the route. Raises AwsError if a call fails."""
+        search, interface = self._tables.with_session(aws), await self._find_interface()
+        managed = await search.fetch(interface)
+        self._target = next((table.target for table in managed.values() if table.target), "")
+        tables = await search.fetch_all(interface)
+        return await self._subnets.follow(aws, await self.load_subnets(), tables=tables, managed=managed)
+
+    async def load_subnets(self) -> tuple[ClientSubnet, ...]:
+        """Return the stored result of `find_subnets`, which may be that of the agent's previous run."""
+        return (await self._tables.cache.load()).subnets
+
+    async def store_subnets(self, subnets: tuple[ClientSubnet, ...]) -> None:
+        """Store a result of `find_subnets`."""
+        await self._tables.cache.store_subnets(subnets)
+
+    def describe_target(self) -> str:
+        """Return the target of the routes as `find_subnets` last read it, or a placeholder."""
+        return self._target or "eni-…"
 
     async def _inspect(self, aws: Aws, search: Tables, *, is_audit: bool) -> list[Finding]:
         parameters = self.parameters
@@ -269,7 +293,7 @@ class RouteKit(AccountKit[RouteParameters]):
                 dict.fromkeys(results, f"cannot read the route back from AWS to verify it: {error}"),
             )
         if None in results.values():
-            self._settling.record_change()
+            self._settling.record_change(is_shown=not mismatches)
         if mismatches:
             # A cached table may no longer be in use, so its rejection counts only if a fresh search found it.
             raise self._failure(action, mismatches, results, refusals_count=was_read or named)

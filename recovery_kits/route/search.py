@@ -35,7 +35,7 @@ class Tables:
         )
         # Maps the ENI to its VPC until the search cache has that information.
         self._vpcs: dict[str, str] = {}
-        self._cache = SearchCache(tools.site.state_dir / "route" / f"{tools.tag}.json", query, tools.log)
+        self.cache = SearchCache(tools.site.state_dir / "route" / f"{tools.tag}.json", query, tools.log)
         self._last_read: tuple[float, tuple[RouteTable, ...]] | None = None  # With its monotonic time.
         self._node_addresses = sorted({address for node in tools.site.nodes.values() for address in node})
         self._is_node: dict[str | None, bool] = {}  # By the target of a route.
@@ -78,7 +78,7 @@ class Tables:
 
     async def known_ids(self) -> tuple[str, ...]:
         """Return the configured table IDs, or those cached from the last search, without calling AWS."""
-        return self._parameters.route_tables or (await self._cache.load()).tables
+        return self._parameters.route_tables or (await self.cache.load()).tables
 
     async def fetch(self, interface: str) -> dict[str, RouteTable]:
         """Fetch the resource's route tables from EC2, keyed by ID. Raises AwsError if a call fails.
@@ -125,7 +125,7 @@ class Tables:
     async def _select_by_tag(
         self, tables: Mapping[str, RouteTable], key: str, interface: str
     ) -> dict[str, RouteTable]:
-        cached = await self._cache.load()
+        cached = await self.cache.load()
         known = {*cached.tables, *cached.lost}
         untagged = [table for table in tables.values() if self.lacks_tag(table)]
         omitted = [table for table in untagged if table.target is None]
@@ -150,10 +150,14 @@ class Tables:
         """Fetch the resource's route tables from EC2, and cache the IDs if a search found any."""
         tables = await self.fetch(interface)
         if tables and not self.is_explicit:
-            await self._cache.store(
+            await self.cache.store(
                 interface, await self.vpc(interface), tuple(sorted(tables)), lost=self.lost
             )
         return tables
+
+    async def fetch_all(self, interface: str) -> list[RouteTable]:
+        """Fetch every route table of the VPC, with the call of a search. Raises AwsError if a call fails."""
+        return list((await self._describe([_filter("vpc-id", await self.vpc(interface))])).values())
 
     async def vpc(self, interface: str) -> str:
         """Return the ID of the VPC to search: the `vpc` parameter, or the VPC of the ENI `interface`.
@@ -162,7 +166,7 @@ class Tables:
         """
         if self._parameters.vpc:
             return self._parameters.vpc
-        cached = await self._cache.load()
+        cached = await self.cache.load()
         if cached.interface == interface:
             return cached.vpc
         if interface not in self._vpcs:

@@ -60,6 +60,8 @@ class RouteTable:
     instance: str = field(default="", compare=False)  # The instance of the target, if EC2 shows one.
     tags: Mapping[str, str] = field(default_factory=dict, compare=False)
     is_used: bool = field(default=True, compare=False)  # Whether it is the main table or has an association.
+    is_main: bool = field(default=False, compare=False)
+    subnets: tuple[str, ...] = field(default=(), compare=False)  # Those with an explicit association.
 
     def describe_mismatch(self, interface: str) -> str | None:
         """Return None if the route is active and points at `interface`, otherwise describe the problem."""
@@ -91,11 +93,18 @@ def destination_parameter(destination: Destination) -> dict[str, str]:
 
 
 def _parse_table(described: Mapping[str, Any], destination: Destination) -> RouteTable:
+    associations = [
+        association
+        for association in described.get("Associations", ())
+        if association.get("AssociationState", {}).get("State", "associated") in {"associating", "associated"}
+    ]
     table = RouteTable(
         described["RouteTableId"],
         described.get("VpcId", ""),
         tags={tag["Key"]: tag.get("Value", "") for tag in described.get("Tags", ())},
         is_used=bool(described.get("Associations")),
+        is_main=any(association.get("Main") for association in associations),
+        subnets=tuple(association["SubnetId"] for association in associations if association.get("SubnetId")),
     )
     route = _find_route(described.get("Routes", ()), destination)
     if route is None:

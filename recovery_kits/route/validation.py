@@ -53,6 +53,16 @@ def untagged_finding(parameters: RouteParameters, tables: Collection[str], *, is
     )
 
 
+def inclusion_command(parameters: RouteParameters, table: str, target: str) -> str:
+    """Return the AWS CLI command after which the search finds a table, or "" if the tables are listed."""
+    if parameters.route_tables:
+        return ""
+    if tag := parameters.tag:
+        return f"aws ec2 create-tags --resources {table} --tags {shlex.quote(f'Key={tag[0]},Value={tag[1]}')}"
+    destination = _destination_option(parameters.destination)
+    return f"aws ec2 create-route --route-table-id {table} {destination} --network-interface-id {target}"
+
+
 def foreign_route_finding(table: RouteTable, destination: Destination) -> Finding:
     """Return the finding for a route that may belong to another cluster."""
     return Finding(

@@ -276,7 +276,7 @@ class HealthChecks:
                 monitor.task = self._group.create_task(
                     self._run(tag, monitor, machine.spec.name), name=f"health check {tag}"
                 )
-                monitor.task.add_done_callback(partial(self._forget_slowness, tag))
+                monitor.task.add_done_callback(partial(self._clear_conditions, tag))
 
     def abandon(self) -> None:
         """Stop all checks, because the agent is exiting."""
@@ -311,6 +311,8 @@ class HealthChecks:
             self._report(tag, monitor, before)
             if result.health is Health.OK:
                 self._report_slowness(tag, monitor.probe, hierarchy)
+                if not monitor.probe.tracked:  # A tracked check tests another party's server.
+                    await self._report_certificate(tag, monitor.probe, hierarchy)
             await asyncio.sleep(max(due_s - clock(), 0))
 
     async def _find_interruption(self, tag: Tag, probe: Probe, passed_s: float) -> str:
@@ -342,7 +344,19 @@ class HealthChecks:
             self._conditions.clear(Kind.RESOURCE_SLOW, tag, end)
             self._lastingly_slow.discard(tag)
 
-    def _forget_slowness(self, tag: Tag, _checks: asyncio.Task[None]) -> None:
+    async def _report_certificate(self, tag: Tag, probe: Probe, hierarchy: HierarchyId) -> None:
+        """Raise or end the alarm for an expired certificate that the check has accepted."""
+        expiry, target = await probe.certificate.find_expiry(), probe.settings.target
+        if expiry is not None and expiry.timestamp() < time.time():
+            text = message(
+                "certificate-outdated", tag=tag, target=target, until=f"{expiry:%Y-%m-%d %H:%M} UTC"
+            )
+            self._conditions.set(Kind.CERTIFICATE_OUTDATED, tag, text, hierarchy=hierarchy, tag=tag)
+        elif self._conditions.get(Kind.CERTIFICATE_OUTDATED, tag) is not None:
+            self._conditions.clear(Kind.CERTIFICATE_OUTDATED, tag, message("certificate-renewed", tag=tag))
+
+    def _clear_conditions(self, tag: Tag, _checks: asyncio.Task[None]) -> None:
+        self._conditions.clear(Kind.CERTIFICATE_OUTDATED, tag)
         self._conditions.clear(Kind.RESOURCE_SLOW, tag)
         self._lastingly_slow.discard(tag)
 

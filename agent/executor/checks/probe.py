@@ -32,6 +32,7 @@ from agent.executor.checks.adaptive_timeout import MAX_SILENCE_S, AdaptiveTimeou
 from agent.executor.checks.check_runner import own_finding
 from agent.executor.checks.http_response import MAX_BODY_BYTES, BadResponseError, Response, parse_response
 from agent.executor.checks.other_clients import OtherClients
+from agent.executor.checks.served_certificate import ServedCertificate
 from agent.system.addresses import is_local
 from agent.system.blocking import BlockingRunner
 from agent.system.files.pem import openssl_path
@@ -107,6 +108,7 @@ class Probe:
         self.symptom = Symptom.OTHER  # The symptom of the most recent failure.
         self.last_problem: ProbeProblem | None = None  # None if the latest `run` has passed.
         self._has_met_expiry = False
+        self.certificate = ServedCertificate()  # It stays empty if the check verifies certificates itself.
         self._endpoint, self._verifies = through or settings.endpoint, through is None
         self._request = _http_request(settings) if settings.kind in {"http", "https"} else b""
         self._disk = BlockingRunner("the disk", timeout_s=_DISK_TIMEOUT_S)
@@ -236,6 +238,8 @@ class Probe:
         )
         try:
             self._others.ignore(writer.get_extra_info("sockname"))
+            if settings.tls_authority is None and (session := writer.get_extra_info("ssl_object")):
+                self.certificate.encoded = session.getpeercert(binary_form=True)
             if not self._request:
                 return Check.ok()
             writer.write(self._request)

@@ -22,6 +22,7 @@ from agent.health import service_state as service
 from agent.health.causes.cause_text import statement_text
 from agent.health.causes.inconclusive_causes import find_expired_certificate
 from agent.health.causes.resource_causes import describe_diagnosis
+from agent.health.client_faults import find_client_fault
 from agent.health.health import DOWN, UNKNOWN, compute_health
 from agent.health.incidents.faults import ACCESS_CHECKS, Fault, FaultKind, list_explained
 from agent.health.verdict import REACHABLE, with_verdicts
@@ -130,6 +131,8 @@ def observe_slowness(
     ]
     if (hierarchy := find_hierarchy(status, name)) is None:  # One prompt instance of a pool is enough.
         return _PENDING if {view.node for view in slow}.issuperset(seen.nodes) else None
+    if (fault := _observe_client_fault(status, hierarchy, conditions)) is not None:
+        return fault  # It has moved to a peer with the service, or only that peer sees it.
     tags = [view.subject for view in slow if view.node == hierarchy.owner]
     tags += [path.tag for path in hierarchy.client_paths if path.state == "ok" and path.why]
     if not service.interrupts_service(hierarchy.resources, tags):
@@ -203,11 +206,26 @@ def _observe_serving(
             if problem.state == DOWN:
                 return Observation(State.FAILED, why, owner, FAILURE_GRACE_S)
             return Observation(State.UNEXPLAINED, why, is_certain=False)
-    if (expired := _observe_certificates(status, hierarchy)) is not None:
-        return expired
+    fault = _observe_client_fault(status, hierarchy, status.conditions)
+    if fault := fault or _observe_certificates(status, hierarchy):
+        return fault
     if "backends-unknown" in own or any(path.state == "pending" for path in hierarchy.client_paths):
         return _PENDING
     return Observation(State.OK, nodes=owner)
+
+
+def _observe_client_fault(
+    status: StatusReport, hierarchy: HierarchyView, conditions: Sequence[ConditionView]
+) -> Observation | None:
+    """Return the state of a running hierarchy that some clients may be unable to use, or else None."""
+    if (view := find_client_fault(hierarchy, conditions)) is None:
+        return None
+    if hierarchy.maintenance is not None:
+        return _IN_MAINTENANCE
+    translations = {language: texts(language).render_event(view.phrase, view.text) for language in LANGUAGES}
+    why = Phrase({**describe_condition(view.node, view.kind, translations.pop("en")), **translations})
+    state = State.FAILED if view.node == status.node else State.PENDING
+    return Observation(state, why, grace_s=FAILURE_GRACE_S, is_certain=False, is_running=True)
 
 
 def _observe_certificates(status: StatusReport, hierarchy: HierarchyView) -> Observation | None:

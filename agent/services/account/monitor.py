@@ -26,6 +26,7 @@ from agent.doctor.networks import find_blocked_flows
 from agent.executor.starts.preflight import provider_of
 from agent.runtime.context import ServiceContext
 from agent.services.account.budget import BUDGET, DENIAL_REMEDIES, BudgetedSession
+from agent.services.account.client_subnets import ClientSubnetMonitor
 from recovery_kits.aws.account_kit import AccountKit
 from recovery_kits.contract import Aws, Finding, Kit
 
@@ -60,10 +61,12 @@ class AccountMonitor:
         self._problems = dict[str, dict[str, str]]()
         self._reported = dict[str, str]()  # The problem of each active condition, by its subject.
         self._groups_due_s, self._groups_error = 0.0, ""
+        self._subnets = ClientSubnetMonitor(context, get_kits)
 
     async def run(self) -> None:
         """Check the account until cancelled."""
         started_s = time.monotonic()
+        await self._subnets.publish()
         while True:
             await asyncio.sleep(started_s + INTERVAL_S - time.monotonic())
             started_s = time.monotonic()
@@ -104,6 +107,7 @@ class AccountMonitor:
                 self._recheck_readiness(hierarchy)
                 self._publish()
         self._publish_obstacles(obstacles)
+        await self._subnets.check(aws, lambda: BudgetedSession(self._aws, self._bucket))
 
     def _publish_obstacles(self, obstacles: Sequence[tuple[HierarchyId, Finding]]) -> None:
         """Fail the client paths behind the obstacles, and report the hierarchies that have no such path."""

@@ -12,7 +12,7 @@ import pytest
 
 from agent.core.enums import Health
 from recovery_kits.aws import consistency
-from recovery_kits.contract import KitError, NotShownYet, Unanswered
+from recovery_kits.contract import Check, KitError, NotShownYet, Unanswered
 from tests.aws_server import ApiBehavior, AwsServer, Rule, World, throttle
 from tests.kits.fault_rules import expired, internal_error, rule_id, unauthorized
 from tests.kits.route.harness import Node, targets
@@ -93,6 +93,7 @@ def test_stale_read_is_unknown_until_propagation_window_ends(
         db_02.run_action(kit.restore())
     check = db_02.run_action(kit.quick_check())
     assert (check.health, check.say_again) == (Health.UNKNOWN, True)
+    assert "its API still reports" in check.why
     monkeypatch.setattr(consistency, "CONSISTENCY_WINDOW_S", 0.0)
     with pytest.raises(NotShownYet):
         db_02.run_action(kit.reassert())
@@ -228,3 +229,14 @@ def test_next_restore_completes_cancelled_restore(db_02: Node, aws_server: AwsSe
         db_02.restore_with_timeout(timeout_s=0.1)
     db_02.restore()
     assert targets(aws_server, world) == [db_02.interface] * 2
+
+
+def test_route_that_is_pointed_back_after_aws_has_shown_it_blames_another_writer(
+    db_01: Node, db_02: Node
+) -> None:
+    kit = db_02.kit()
+    db_02.run_action(kit.restore())
+    db_01.run_action(db_01.kit().restore())
+    check = db_02.run_action(kit.quick_check())
+    assert check == Check.not_shown(check.why)
+    assert check.why.startswith("another writer, such as Terraform,")
