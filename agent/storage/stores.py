@@ -80,7 +80,12 @@ class StoreKind(Enum):
     LAB_UNDO = Place.LAB, "lab-check.undo.json", Rule.REFUSE, "The changes of `kage lab check`"
 
     # The recovery kits
-    ROUTE_CACHE = Place.STATE, "kits/route/*.json", Rule.SET_ASIDE, "The route tables of the last search"
+    ROUTE_CACHE = (
+        Place.STATE,
+        "kits/route/*.json",
+        Rule.SET_ASIDE,
+        "The route tables of the last search, and their subnets",
+    )
     OVERRIDES = (
         Place.STATE,
         "kits/haproxy/*/*.json",

@@ -27,6 +27,7 @@ from agent.health.diagnosis.monitor import DiagnosisMonitor
 from agent.health.incidents.reporter import IncidentReporter
 from agent.health.missed_addresses import MissedAddressMonitor
 from agent.health.space.monitor import SpaceMonitor
+from agent.health.waiting_clients import WaitingClientsMonitor
 from agent.moves.client_paths.monitor import ClientPathMonitor
 from agent.moves.client_paths.returns import MoveReturns
 from agent.moves.move_targets import MoveTargets
@@ -116,6 +117,7 @@ RESTARTABLE: dict[str, tuple[object, str]] = {
     "balancer overrides": (OverrideSync, "run"),
     "account drift": (AccountMonitor, "run"),
     "missed addresses": (MissedAddressMonitor, "run"),
+    "waiting clients": (WaitingClientsMonitor, "run"),
     "unused routes": (UnusedRoutes, "run"),
     "store check": (StoreCheck, "run"),
     "diagnosis": (DiagnosisMonitor, "run"),
