@@ -278,6 +278,7 @@ def test_lock_files_match_pyproject_and_each_other() -> None:
             )
 
 
+@pytest.mark.quick
 def test_lowest_lock_pins_each_lower_bound() -> None:
     project = tomllib.loads((PROJECT / "pyproject.toml").read_text())["project"]
     extras, locked = project["optional-dependencies"], locked_versions("lowest")
