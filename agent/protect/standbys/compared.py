@@ -21,7 +21,7 @@ from agent.guided.steps import StepError
 from agent.protect.cluster import Cluster
 from agent.protect.inspection.application import Application
 from agent.readiness.comparison.discovery import discover, discover_by_data
-from agent.readiness.comparison.links import find_included_files
+from agent.readiness.comparison.links import find_included_files, is_made_by_systemd
 from agent.readiness.comparison.packages import PackageDatabase
 from agent.readiness.comparison.scope import Scope, selects
 from agent.readiness.comparison.usage import Observer, classify, is_required
@@ -45,7 +45,8 @@ def data_entries(named: Sequence[Path], moving: Iterable[Path]) -> list[str]:
     scope = Scope(moving=list(moving))
     directories = {str(spelling) for path in named for spelling in (path.absolute(), path.resolve())}
     try:
-        links = [link.path for path in named for link in links_of(path.absolute())]
+        on_the_way = (link.path for path in named for link in links_of(path.absolute()))
+        links = [link for link in on_the_way if not is_made_by_systemd(link)]
         settings = asyncio.run(discover_by_data(PackageDatabase(run_async), directories, scope))
     except (HostError, *QUERY_ERRORS) as error:
         raise StepError(f"cannot find the application's configuration files: {error}") from error

@@ -6,7 +6,7 @@ link. The units and the settings name the link, so each comparison reads them an
 The functions block, and may raise OSError.
 
 Invariants:
-- A link is ignored if it belongs to the host, or leads to a package's files, logs or temporary files.
+- A link is ignored if the host or systemd owns it, or it leads to a package's files, logs or temporary files.
 - An entry is superseded only if no unit or setting leads to its directory any more.
 """
 
@@ -40,6 +40,7 @@ _COMMAND = re.compile(r"^[ \t]*Exec\w+\s*=(.*)", re.MULTILINE)
 _WORKING_DIRECTORY = re.compile(r"^[ \t]*WorkingDirectory\s*=\s*-?(/.*\S)", re.MULTILINE)
 _UNIT_FILE = re.compile(r".*\.(service|socket)(\.d/[^/]+)?")
 _VERSION = re.compile(r"[0-9a-f]*\d[0-9a-f._-]*")  # a number, a time or a commit
+_PRIVATE = re.compile(r"(?<=/var/lib)/private(?=/)")
 _CREDENTIALS = (".pem", ".crt", ".key")
 _TEMPORARY = ("/tmp/", "/var/tmp/")  # noqa: S108
 
@@ -177,10 +178,18 @@ def read_settings(file: Path | str) -> Iterator[str]:
 def _is_relevant(link: Path, scope: Scope) -> bool:
     if link.is_relative_to("/etc") or is_host_wide(link) or scope.moves(link.parent):
         return False
+    if is_made_by_systemd(link):
+        return False
     return not any(
         always_differs(name) or is_distributed(name) or name.startswith(_TEMPORARY) or scope.accepts(name)
         for name in (str(link), str(resolve(link)))
     )
+
+
+def is_made_by_systemd(link: Path) -> bool:
+    """Return whether systemd creates a link at each start, for the state of a unit with `DynamicUser`."""
+    target = os.path.normpath(link.parent / link.readlink())
+    return _PRIVATE.sub("", target, count=1) == str(link)
 
 
 def _find_successors(entry: Path, target: Path, reached: Collection[Path]) -> Iterator[Path]:

@@ -118,3 +118,12 @@ def test_random_settings_yield_only_absolute_paths(tmp_path: Path) -> None:
         find_deployment([file], [], Scope())
     assert found
     assert all(path.is_absolute() for path in found)
+
+
+@pytest.mark.parametrize(("target", "count"), [("../private/acme/notes", 0), ("../private/acme/v2", 1)])
+def test_link_to_the_state_of_a_dynamic_user_is_left_to_systemd(root: Path, target: str, count: int) -> None:
+    (parent := root / "var/lib/acme").mkdir(parents=True)
+    (parent / target).resolve().mkdir(parents=True)
+    (parent / "notes").symlink_to(target)
+    files = write(root, "a.service", "[Service]\nWorkingDirectory=ROOT/var/lib/acme/notes")
+    assert len(find_deployment(files, [], Scope()).links) == count
