@@ -20,6 +20,8 @@ UNITS = {
     "backup.service": "Type=oneshot;ActiveState=inactive;TriggeredBy=backup.timer;After=backup.timer",
     "backup.timer": "Triggers=backup.service",
     "old.service": "Type=oneshot;ActiveState=inactive",
+    "cups.service": "Type=notify;TriggeredBy=cups.socket cups.path",
+    "sweep.service": "Type=simple;TriggeredBy=sweep.path",
     "keys.service": "Requires=mariadb.service",
     "mariadb.service": "After=keys.service",
 }
@@ -44,6 +46,11 @@ def test_job_is_replaced_by_its_timer_and_refused_without_one(graph: UnitGraph) 
     assert list(graph.expand(["backup.service"], ())) == ["backup.timer"]
     with pytest.raises(StepError, match="does not keep running"):
         graph.expand(["old.service"], ())
+
+
+def test_service_with_a_path_unit_is_a_job_unless_it_also_has_a_socket(graph: UnitGraph) -> None:
+    assert graph.is_job("sweep.service")
+    assert not graph.is_job("cups.service")
 
 
 def test_order_does_not_depend_on_the_arguments(graph: UnitGraph) -> None:

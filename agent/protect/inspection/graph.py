@@ -127,10 +127,9 @@ class UnitGraph:
         """Return whether a unit is expected to exit by itself."""
         if self.values(unit, "Type") == ["oneshot"]:
             return self.values(unit, "RemainAfterExit") != ["yes"]
-        is_daemon = self.values(unit, "Restart") == ["always"]
-        return not is_daemon and any(
-            name.endswith((".timer", ".path")) for name in self.values(unit, "TriggeredBy")
-        )
+        triggers = {name.rpartition(".")[2] for name in self.values(unit, "TriggeredBy")}
+        is_daemon = self.values(unit, "Restart") == ["always"] or "socket" in triggers
+        return not is_daemon and not triggers.isdisjoint({"timer", "path"})
 
     def _is_covered(self, unit: str, by: str) -> bool:
         """Return whether the resource of the unit `by` also starts and stops `unit`."""
