@@ -6,26 +6,13 @@ cause, and must not be adapted to the product's wording.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from tests.apps.on_call import actions, setups
-from tests.apps.on_call.actions import Action, boot, cut_power, on, on_both, outside
-from tests.apps.on_call.setups import BACKEND, SHOP_CODE, SITE_FILE, START_BACKEND, Setup
+from tests.apps.on_call.actions import boot, cut_power, on, on_both, outside
+from tests.apps.on_call.blind_faults import BLIND_FAULTS
+from tests.apps.on_call.fault import Fault
+from tests.apps.on_call.setups import BACKEND, SHOP_CODE, SITE_FILE, START_BACKEND
 from tests.apps.site import HIERARCHY, OWNER, STANDBY, WITNESS
 from tests.machines import cloud
-
-
-@dataclass(frozen=True, kw_only=True)
-class Fault:
-    """A fault, the words that name its cause, and the part of its repair that only a human can do."""
-
-    cause: str
-    patterns: tuple[str, ...]  # Regular expressions, all of which a text must contain in either case.
-    setup: Setup
-    steps: tuple[Action, ...]
-    repair: tuple[Action, ...]
-    seen_from: str = OWNER  # The node on which the operator signs in.
-
 
 _RESTART = on(OWNER, "systemctl restart --no-block $UNITS")
 _CRASH = on(OWNER, "systemctl kill --signal KILL $UNITS")
@@ -284,4 +271,5 @@ FAULTS = {
         repair=(boot(OWNER),),
         seen_from=STANDBY,
     ),
+    **BLIND_FAULTS,
 }

@@ -20,7 +20,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from tests.apps.on_call.cluster import AwsCluster, Cluster
-from tests.apps.on_call.faults import FAULTS, Fault
+from tests.apps.on_call.fault import Fault
+from tests.apps.on_call.faults import FAULTS
 from tests.apps.on_call.harmless import HARMLESS_EVENTS
 from tests.apps.on_call.judge import Advice, Cure, Texts, Verdict, find_advice, judge
 from tests.apps.on_call.setups import Setup
