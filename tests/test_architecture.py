@@ -80,7 +80,10 @@ ALLOWED = {
         *(f"agent.system.{name}" for name in ("package_hints", "quotations", "syscalls", "text", "threads")),
         *(f"agent.system.files.{name}" for name in ("atomic_file", "file_labels", "pem", "user_paths")),
         *(f"agent.system.processes.{name}" for name in ("active_spawns", "memory", "procfs", "programs")),
-        *(f"agent.system.systemd.{name}" for name in ("start_effects", "tmpfiles", "unit_properties")),
+        *(
+            f"agent.system.systemd.{name}"
+            for name in ("journal", "start_effects", "tmpfiles", "unit_properties")
+        ),
         *(f"agent.storage.{name}" for name in ("document_file", "documents", "stores")),
         "agent.decoding",
         *(f"agent.config.schema.{name}" for name in ("balancer_pools", "request_classes", "rules")),
@@ -540,6 +543,7 @@ HOMES = {
     "/proc/PID/cmdline": Home(r'[/"]cmdline"', PROCFS),
     "/proc/locks": Home(r'[/"]locks"', PROCFS),
     "systemctl show": Home(r'"show",\s+f?"--property', UNIT_PROPERTIES),
+    "journalctl": Home(r'(?<!which\()"journalctl"', "agent/system/systemd/journal.py"),
     "commands of a unit": Home(r"path=[(\\[]|path=\)|\{ path=", UNIT_PROPERTIES),
     "protocol versions": Home(
         r"(?m)^\w*(_VERSION|SINCE)(: \w+)? = \d",

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 from agent.api.reports import aws_access
 from agent.api.reports.aws_access import AccessFailure
-from agent.aws.errors import SCP_REMEDY, UNAUTHORIZED_CODES, AwsError, AwsFault
+from agent.aws.errors import OTHER_POLICY_REMEDY, SCP_REMEDY, UNAUTHORIZED_CODES, AwsError, AwsFault
 
 _KINDS = {
     AwsFault.AUTH: aws_access.NO_CREDENTIALS,
@@ -47,7 +47,14 @@ class AccessLog:
         if isinstance(error, TimeoutError):
             self._failures[subject] = AccessFailure(aws_access.UNREACHABLE, subject, "", "TimedOut")
         elif isinstance(error, AwsError) and (kind := _classify(error)):
-            self._failures[subject] = AccessFailure(kind, subject, error.operation, error.code)
+            self._failures[subject] = AccessFailure(
+                kind,
+                subject,
+                error.operation,
+                error.code,
+                reason=error.denial_reason,
+                is_overridden=error.step == OTHER_POLICY_REMEDY,
+            )
 
 
 def _classify(error: AwsError) -> str:

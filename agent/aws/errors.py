@@ -87,10 +87,17 @@ SCP_REMEDY = (
     "ask an administrator of your AWS organization to allow the call in its service control policies (SCPs), "
     "which no IAM policy in this account can override"
 )
+OTHER_POLICY_REMEDY = "allow the call in the policy that AWS names, which no further permission overrides"
 _DECODE_HINT = (
     "[if the IAM policy allows this call, suspect a service control policy (SCP); "
     "`aws sts decode-authorization-message` shows the denying statement]"
 )
+# AWS ends a denial with one of these two clauses, which name the type of the responsible policy.
+_REASON = re.compile(
+    r"because (?P<implicit>no [\w -]{1,60}? allows)"
+    r"|(?P<explicit>an explicit deny(?: in an? [\w -]{1,60})?)"
+)
+_MISSING_PERMISSION = "no identity-based policy allows it"
 _DENIAL = re.compile(
     r"User: (?P<user>\S+) is (?P<denial>not authorized to perform: \S+)"
     r"(?: on resource: (?P<resource>\S+))?(?P<reason>.*)",
@@ -137,8 +144,13 @@ class AwsError(Exception):
         return self.unanswered and self.kind is not AwsFault.NO_AUTHORITY
 
     def unless_scp(self, advice: str) -> str:
-        """Return `advice` about a denial, or `SCP_REMEDY` if a service control policy has caused it."""
-        return SCP_REMEDY if self.step == SCP_REMEDY else advice
+        """Return `advice` to grant a permission, unless a policy such as an SCP would override that grant."""
+        return self.step if self.step in (SCP_REMEDY, OTHER_POLICY_REMEDY) else advice
+
+    @property
+    def denial_reason(self) -> str:
+        """Return AWS's own reason for a denial, such as "no VPC endpoint policy allows it", or ""."""
+        return _find_reason(self.text) if self.code in UNAUTHORIZED_CODES else ""
 
 
 def error_from_response(
@@ -148,12 +160,21 @@ def error_from_response(
     kind, step = _classify_response(service, operation, code, status=status, role=role)
     if code in UNAUTHORIZED_CODES:
         # AWS names the type of the policy only in the message. EC2 may give nothing but an encoded one.
+        reason = _find_reason(text)
         if "service control policy" in text:
             step = SCP_REMEDY
-        elif "Encoded authorization" in text and not re.search("explicit deny|because no ", text):
+        elif reason and reason != _MISSING_PERMISSION:
+            step = OTHER_POLICY_REMEDY
+        elif "Encoded authorization" in text and not reason:
             text += f" {_DECODE_HINT}"
         text = _lead_with_denial(text)
     return AwsError(kind, operation, code, text=text, step=step, role=role)
+
+
+def _find_reason(text: str) -> str:
+    if (found := _REASON.search(text)) is None:
+        return ""
+    return f"{found['implicit']} it" if found["implicit"] else found["explicit"].strip()
 
 
 def _lead_with_denial(text: str) -> str:

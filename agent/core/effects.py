@@ -302,6 +302,7 @@ class Kind(DeclaredEnum):
     ADOPTED = "adopted", MOMENTARY
     ACTION_FINISHED = "action-finished", MOMENTARY
     RESOURCE_FAILED = "resource-failed", Derived()
+    FAILURE_EVIDENCE = "failure-evidence", MOMENTARY, 8
     RESOURCE_RECOVERED = "resource-recovered", MOMENTARY
     RESOURCE_UNKNOWN = "resource-unknown", Derived()
     # The hierarchy's verdict shows these two, so they add no health problem of their own.

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 from agent.api.lookup import failed_resources
 from agent.api.reports import HierarchyView
+from agent.health.service_state import failed_on
 from agent.health.verdict import reason_text
 
 # Without an explicit timeout, waiting ends once no resource action has run for this long. A running action
@@ -110,6 +111,23 @@ def describe_failure(hierarchy: HierarchyView) -> str:
         ]
         return f"{reason_text('failed-there', tags=tag, node=hierarchy.owner or '')}: {state.why or '?'}"
     return ""
+
+
+def describe_departure(hierarchy: HierarchyView, node: str) -> str:
+    """Return the reason why a hierarchy has left `node` again, or "" if it is unknown.
+
+    The node's present obstacle can be a mere consequence, such as a replica that has fallen behind since.
+    """
+    state = hierarchy.nodes.get(node)
+    if state is None:
+        return ""
+    tag = state.failed or next(iter(failed_on(hierarchy, node)), "")
+    phrase_id = (state.why_not_phrase or {}).get("id")
+    if not tag or phrase_id in (None, "unfit-failed"):
+        return "" if phrase_id == "unfit-replica-stale" else state.why_not
+    failed = (resource.nodes.get(node) for resource in hierarchy.resources if resource.tag == tag)
+    why = next((found.why for found in failed if found is not None and found.why), "")
+    return f"{tag} failed on {node}" + (f": {why}" if why else " (see `kage events`)")
 
 
 def is_making_progress(hierarchy: HierarchyView) -> bool:

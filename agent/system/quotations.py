@@ -14,7 +14,7 @@ _MAX_ORDERED_LENGTH = 120
 _MAX_JSON_DOCUMENTS = 20
 _MAX_JSON_FIELDS = 5
 _MESSAGE_FIELDS = ("message", "msg", "error", "err", "reason", "detail")
-_ERROR = re.compile(
+ERROR_WORDS = re.compile(
     r"error|exception|fatal|panic|emerg|fail|denied|refused|invalid|cannot|can't|could not|unable|no such",
     re.IGNORECASE,
 )
@@ -30,7 +30,7 @@ def join_decisive_first(lines: Sequence[str]) -> str:
     joined = "; ".join(stripped)
     # An indented line continues another one, as the frames of a stack trace do.
     heads = [index for index, line in enumerate(lines) if not line[:1].isspace()]
-    errors = [index for index in heads if _ERROR.search(lines[index])]
+    errors = [index for index in heads if ERROR_WORDS.search(lines[index])]
     first = (errors or heads or [0])[-1]
     if len(joined) <= _MAX_ORDERED_LENGTH or first == 0:
         return joined

@@ -45,7 +45,7 @@ from recovery_kits.contract import (
 )
 from recovery_kits.linux.runtime_record import RuntimeRecord
 from recovery_kits.linux.shutdown import shutdown_deadline, wait_for_shutdown
-from recovery_kits.sdk.log_lines import find_decisive_line, lead_with
+from recovery_kits.sdk.log_lines import summarize_evidence
 from recovery_kits.sdk.results import LAST_LINES, split_error
 from recovery_kits.sdk.traces import LeavesTraces, Traces
 from recovery_kits.sdk.workload import ShowsWorkload, Workload
@@ -396,7 +396,7 @@ class ContainerKit(Kit[ContainerParameters], VerifiesTakeover, ShowsWorkload, Le
             lines = await self._log_tail()
             for line in lines:  # The stop that follows deletes the container's log.
                 self.tools.log(line)
-            output = lead_with(find_decisive_line(lines), "; ".join(lines[-LAST_LINES:]))
+            output = summarize_evidence("\n".join(lines)) or "; ".join(lines[-LAST_LINES:])
             raise self.error(action, reason, output=output)
         check = await self.quick_check()
         return join_output(check.why, check.output)

@@ -179,6 +179,7 @@ class DatabaseKit(
     title: ClassVar[str] = ""  # The title prefix of child processes, or "" for a single-process server.
     shutdown_signal: ClassVar[signal.Signals]  # Requests a clean shutdown that disconnects the clients.
     logs: ClassVar[Path]  # The distribution's log directory. If it is missing, the log is in `data`.
+    default_log: ClassVar[Path]  # The server's own log in RHEL's layout. It may be relative to `data`.
     stock_directories: ClassVar[tuple[Path, ...]]  # The distributions' own directories in /run.
 
     def __init__(self, parameters: DatabaseParameters, tools: Tools) -> None:
@@ -191,6 +192,9 @@ class DatabaseKit(
         self._detected_port: int | None = None
         self._slots = ConnectionSlots(tools)
         self._unit = ServerUnit(parameters.unit, tools) if parameters.unit else None
+        # The file or directory to which the server redirects its log, as far as its settings have been read.
+        self._own_log = parameters.data / self.default_log
+        self._known_user = ""  # The user as which the server runs, once it has been started or probed.
 
     @abstractmethod
     def _find_installation(self) -> Installed:
@@ -355,10 +359,11 @@ class DatabaseKit(
         return {*super().processes(), *(process.pid for process in self.server.main_processes())}
 
     def traces(self) -> Traces:
-        """Return the server's unit, or else the logs of the kit's own start."""
+        """Return the server's own log, with its unit or else the log of the kit's start."""
+        own = (self._own_log,) if self._known_user else ()
         if self._unit is not None:
-            return Traces(units=(self._unit.name,))
-        return Traces(files=tuple(self.server.log_offsets) or (self.server.log,), user=self.server.started_as)
+            return Traces(units=(self._unit.name,), files=own, user=self._known_user)
+        return Traces(files=(*own, self.server.log), user=self._known_user)
 
     async def find_workload(self, action: Action) -> Workload:
         """Return the processes of a shutdown. The kit reports the progress of a start itself."""
@@ -453,6 +458,7 @@ class DatabaseKit(
 
         Return None if the server is not accepting connections. May raise CommandFailed or OSError.
         """
+        self._known_user = installed.user
         check = await self._run_query(installed)
         if check != Check.ok() or self._verified_listener in self.server.last_scan:
             return check
@@ -554,6 +560,7 @@ class DatabaseKit(
         The unit's start job may still be running then. The following checks report its failure.
         """
         self._slots.forget()
+        self._known_user = installed.user
         await self._prepare_start(installed)
         if self._unit is None:
             await self._start(installed)

@@ -29,7 +29,7 @@ from recovery_kits.linux import processes
 from recovery_kits.linux.processes import Process, ProcessFilter
 from recovery_kits.linux.users import as_user
 from recovery_kits.sdk import results
-from recovery_kits.sdk.log_lines import find_decisive_line, lead_with
+from recovery_kits.sdk.log_lines import summarize_evidence
 
 KILL_TIMEOUT_S = 10.0  # How long to wait for killed processes to exit.
 POLL_INTERVAL_S = 0.1
@@ -125,11 +125,11 @@ class DatabaseServer:
         return ""
 
     async def explain_exit(self) -> Check:
-        """Return the failure of a start, with the decisive line and the last lines of the server's log."""
+        """Return the failure of a start, with the evidence in the server's log."""
         log = next(iter(self.log_offsets), self.log)
         if not (tail := await self.log_tail()):
             return Check.failed(f"the database server exited without output; see {log}")
-        output = lead_with(await asyncio.to_thread(self._find_decisive_line), tail)
+        output = await asyncio.to_thread(self._summarize_start) or tail
         return Check.failed(f"the database server exited (see {log})", output=output)
 
     def _acting_as_user(self) -> AbstractContextManager[None]:
@@ -140,12 +140,12 @@ class DatabaseServer:
             return summarize_log(log, offset, max_lines)
         return ""
 
-    def _find_decisive_line(self) -> str:
+    def _summarize_start(self) -> str:
         for log, offset in self.log_offsets.items():
             with suppress(OSError), self._acting_as_user(), user_paths.open_file(log) as file:
                 file.seek(offset)
-                if line := find_decisive_line(file.read(_START_BYTES).decode(errors="replace").split("\n")):
-                    return _PREFIX.sub("", line)
+                if summary := summarize_evidence(file.read(_START_BYTES).decode(errors="replace")):
+                    return summary
         return ""
 
     def _timed_scan(self) -> tuple[list[Process], float]:

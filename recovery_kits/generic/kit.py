@@ -23,7 +23,8 @@ from recovery_kits.generic.lifekeeper import lifekeeper_findings
 from recovery_kits.linux.obstacles import FindsObstacles, StopScope, unusable_stop_programs
 from recovery_kits.linux.script_checks import interpreter_findings, script_findings
 from recovery_kits.linux.shutdown import shutdown_deadline, wait_for_leftovers
-from recovery_kits.sdk.log_lines import find_decisive_line, lead_with
+from recovery_kits.sdk.log_lines import summarize_evidence
+from recovery_kits.sdk.traces import LeavesTraces, Traces
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,7 +89,7 @@ class GenericParameters:
         return scripts
 
 
-class GenericKit(Kit[GenericParameters], FindsObstacles):
+class GenericKit(Kit[GenericParameters], FindsObstacles, LeavesTraces):
     """Manages an application through user-supplied restore, remove, quick check and recover scripts."""
 
     kind = "generic"
@@ -157,7 +158,7 @@ class GenericKit(Kit[GenericParameters], FindsObstacles):
         try:
             await self._run(Action.CHECK, script)
         except CommandFailed as error:
-            return Check.failed(error.summary, output=_select_output(error))
+            return Check.failed(error.summary, output=summarize_evidence(error.output) or error.last_lines)
         except OSError as error:
             if error.filename == str(script):  # The script or its interpreter is missing.
                 return Check.failed(await _describe_failure(error, script))
@@ -187,11 +188,17 @@ class GenericKit(Kit[GenericParameters], FindsObstacles):
         """Return the configured scripts, which must be identical on every node."""
         return [Same("file", str(script)) for script in self.parameters.scripts()]
 
+    def traces(self) -> Traces:
+        """Return the scripts that start the application, which may name its log."""
+        return Traces(sources=tuple(filter(None, (self.parameters.restore, self.parameters.recover))))
+
     async def _run_or_raise(self, action: Action, script: Path) -> None:
         try:
             await self._run(action, script)
         except CommandFailed as error:
-            raise self.error(action.value, error.summary, output=_select_output(error)) from error
+            raise self.error(
+                action.value, error.summary, output=summarize_evidence(error.output) or error.last_lines
+            ) from error
         except OSError as error:
             not_runnable = isinstance(error, FileNotFoundError | PermissionError)
             reason = await _describe_failure(error, script)
@@ -209,11 +216,6 @@ class GenericKit(Kit[GenericParameters], FindsObstacles):
         }
         run = self.tools.start if action in {Action.RESTORE, Action.RECOVER} else self.tools.run
         await run(str(script), *arguments, env=environment, log=self.tools.log)
-
-
-def _select_output(error: CommandFailed) -> str:
-    """Return the last lines of a failed script, preceded by its decisive line."""
-    return lead_with(find_decisive_line(error.output.split("\n")), error.last_lines)
 
 
 async def _describe_failure(error: OSError, script: Path) -> str:

@@ -68,6 +68,7 @@ class MariadbKit(DatabaseKit[MariadbInstallation], VerifiesTakeover):
     program, names = MARIADB.name, MARIADB.servers
     shutdown_signal = signal.SIGTERM
     logs = Path("/var/log/mysql")  # Debian's log directory.
+    default_log = Path("/var/log/mysql")
     stock_directories = (Path("/run/mysqld"), Path("/run/mariadb"))  # RHEL uses the second for MariaDB.
 
     def __init__(self, parameters: DatabaseParameters, tools: Tools) -> None:
@@ -118,19 +119,20 @@ class MariadbKit(DatabaseKit[MariadbInstallation], VerifiesTakeover):
         for name in files.keys() & _SOCKET_SETTINGS:
             await asyncio.to_thread(prepare_socket, files[name], installed.user)
         self._socket = settings.get("socket", "")
+        error_log = await installed.error_log(self.tools.run)
+        self._own_log = data / error_log if error_log else self.server.log
 
     async def _list_directories(self, installed: MariadbInstallation) -> Mapping[Path, str]:
         settings = await installed.settings(self.tools.run)
         return _find_directories(_find_runtime_files(self.parameters.data, settings))
 
     async def _start(self, installed: MariadbInstallation) -> None:
-        error_log = await installed.error_log(self.tools.run)
         await self.server.start(
             self.tools.start,
             installed.user,
             installed.command,
             installed.environment,
-            own_log=self.parameters.data / error_log if error_log else None,
+            own_log=None if self._own_log == self.server.log else self._own_log,
         )
 
     async def _run_query(self, installed: MariadbInstallation) -> Check | None:

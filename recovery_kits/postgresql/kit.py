@@ -75,6 +75,7 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation], VerifiesTakeover):
     names = ("postgres", "postmaster")  # Up to version 15, the RPMs' units start it as postmaster.
     shutdown_signal = signal.SIGINT  # PostgreSQL calls this a fast shutdown.
     logs = Path("/var/log/postgresql")  # Debian's log directory, whose files Debian also rotates.
+    default_log = Path("log")
     stock_directories = (Path("/run/postgresql"),)
 
     def __init__(self, parameters: DatabaseParameters, tools: Tools) -> None:
@@ -144,18 +145,19 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation], VerifiesTakeover):
                 await asyncio.to_thread(
                     user_paths.call_as, installed.user, _delete_stale_locks, directory, data
                 )
+        self._own_log = data / await self._read_setting(installed, "log_directory")
         self._addresses.note_start()
 
+    async def _read_setting(self, installed: PostgresqlInstallation, name: str) -> str:
+        command = (*await asyncio.to_thread(as_user, installed.user), *self._command(installed), "-C", name)
+        return (await read_output(self.tools.run, *command, env=installed.environment)).strip()
+
     async def _list_directories(self, installed: PostgresqlInstallation) -> Mapping[Path, str]:
-        command = (*await asyncio.to_thread(as_user, installed.user), *self._command(installed), "-C")
-
-        async def show(setting: str) -> str:
-            return (await read_output(self.tools.run, *command, setting, env=installed.environment)).strip()
-
-        names = (name.strip() for name in (await show(_SOCKET_SETTING)).split(","))
+        names = (name.strip() for name in (await self._read_setting(installed, _SOCKET_SETTING)).split(","))
         directories = {Path(name): _SOCKET_SETTING for name in names if name.startswith("/")}
         if installed.version in _VERSIONS_WITH_STATS_DIR:
-            directories.setdefault(self.parameters.data / await show(_STATS_SETTING), _STATS_SETTING)
+            statistics = await self._read_setting(installed, _STATS_SETTING)
+            directories.setdefault(self.parameters.data / statistics, _STATS_SETTING)
         return directories
 
     async def _start(self, installed: PostgresqlInstallation) -> None:

@@ -1,29 +1,35 @@
-"""Finds the line of an application's log that explains a failure.
+"""Selects the few lines of an application's output that are the evidence for a failure.
 
-The rule knows no product. It grades each line by the conventions that logs share, such as severity labels,
-the system's error texts and stack traces, and selects the first line of the highest grade. Later errors are
-usually consequences of that line.
+The rule knows no product, and no application's wording. It relies on the conventions that logs share:
+severity labels, stack traces, the C library's error texts, and that a program's last words precede its end.
+It does not claim that a line is the cause, so it shows the neighbours of an error as well.
 
 Invariants:
-- The work is bounded by `MAX_LINES` and `MAX_GRADED_CHARS`.
-- A line is not cut within the length of a reason, so that a secret in it can still be recognized and masked.
+- The work is bounded by `MAX_LINES` for each source, and by `MAX_GRADED_CHARS`.
+- No line is cut, so that a secret in it can still be recognized and masked.
 """
 
 from __future__ import annotations
 
+import errno
+import os
 import re
 from collections.abc import Iterator, Sequence
 from enum import IntEnum
-from itertools import islice, takewhile
+from itertools import takewhile
+from typing import NamedTuple
 
-from agent.system.quotations import replace_bodies
+from agent.system.quotations import ERROR_WORDS, replace_bodies
 
-MAX_LINES = 300
+MAX_LINES = 500
 MAX_READ_CHARS = 8_192
 MAX_GRADED_CHARS = 300
-FINAL_LINES = 5  # Before a crash, an ordinary error counts only among this many last lines.
-SHOWN_CHARS = 100  # A heartbeat carries about this much of the output that a reason quotes.
-_BANNER_LINES = 3  # The details that follow a heading such as "*** FATAL ERROR ***".
+MAX_SHOWN_LINES = 6
+MAX_SHOWN_WORDS = 90
+MAX_ROUTINE_LINES = 3  # Without any error, this many last lines are shown.
+FINAL_LINES = 5  # An application has survived an error that more messages than these follow.
+ERROR_MARK = "<3>"  # syslog's prefix for an error, which stands for the priority of a journal entry.
+_HEADING_LINES = 3  # The details that follow a heading such as "*** FATAL ERROR ***".
 
 _TIME = r"\d\d:\d\d:\d\d(?:[.,]\d+)?(?:Z| ?[+-]\d\d:?\d\d| [A-Z]{1,3}[SD]?T\b| UTC\b)?"
 _DATE = r"\d{4}[-/]\d\d[-/]\d\d|\d\d?[- /]\w{3}[- /]\d{4}|(?:\w{3} )?\w{3} [ \d]?\d|\d{6}"
@@ -40,95 +46,108 @@ _ESCAPE_SEQUENCE = re.compile(r"\x1b\[[\d;?]*[A-Za-z]|\ufffd\[[\d;]*[mK]")
 _JSON_SEVERITY = re.compile(r'"(?:level|levelname|log\.level|lvl|severity|s)": ?"([A-Za-z]+)"')
 _SEVERITIES = {"D": "DEBUG", "I": "INFO", "W": "WARNING", "E": "ERROR", "F": "FATAL"}
 
-_HARMLESS = re.compile(
-    r"^(?:\w[\w.-]*: )?\W*(?:\w+:)?(?i:warn(?:ing)?|notice|note|info|debug|hint|detail|statement|context)\b"
-    r"|\b(?:WARN(?:ING)?|INFO|DEBUG|HINT|DETAIL|STATEMENT|CONTEXT)\b|level=(?:warn|info|debug)|\wWarning: "
-    r"|^\W*(?:警告|情報)"
-)
-_FATAL = re.compile(
-    r"\b(?:FATAL|PANIC|CRITICAL|EMERG|ALERT)\b|(?i:[\[:=](?:emerg|alert|crit|fatal)\b|^(?:fatal|panic)\b)"
-    r"| panicked at |致命的"
-)
-_ERROR = re.compile(r"\b(?:ERROR|SEVERE)\b|(?i:[\[:=]error\b|\berror:)")
-_EXCEPTION = re.compile(
-    r"(?:Exception in thread .*? |Caused by: )?(?:[\w$]+\.)*\w+(?:Error|Exception)(?::|$)"
-)
-_EXHAUSTION = re.compile(
-    r"(?i)no space left|disk (?:is )?full|quota exceeded|read-only file ?system|out of memory"
-    r"|cannot allocate memory|input/output error|too many open files"
-    r"|空き領域がありません|読み込み専用ファイルシステム|メモリを確保できません"
-)
-# The reasons that say what is wrong with a setting, a file or an address.
-SPECIFIC_REASON = re.compile(
-    r"(?i)syntax error|\b(?:unknown|unrecognized|invalid|bad|unexpected) (?:\w+ )?"
-    r"(?:directive|parameter|option|keyword|variable|value|command|line|argument|permissions|setting)"
-    r"|permission denied|operation not permitted|no such file|(?:address already|connection) in use"
-    r"|cannot assign requested address|command not found|has expired|(?:wrong|invalid) ownership"
-    r"|構文エラー|許可がありません|そのようなファイルやディレクトリはありません|アドレスは既に使用中"
-)
-_COMPLAINT = re.compile(
-    r"(?i)(?<!\b0 )(?<!\bno )\b(?:could ?not|couldn't|cannot|can't|unable to|failed|failure|error|invalid"
-    r"|refused|denied|not found|missing|does not exist|must be|corrupt\w*|damaged|malformed|mismatch"
-    r"|bad|wrong|illegal|incompatible|unexpected|short read)\b|エラー|失敗|ません"
-)
-# These lines only report that something else has failed, or they concern a single client's request.
-_SECONDARY = re.compile(
-    r"(?i)exited with (?:status|code|error)|\] aborting$|\btest failed|^job for |^see \"|action '.*' failed"
-    r"|could not start server|may have more information|^\S+@\S+ (?:ERROR|FATAL): "
-)
-_ABOUT_CLIENT = re.compile(r"(?i)\b(?:client|connection|authentication|user|role)\b")
-# A line that only says where in a file the previous message has arisen.
-_LOCATION = re.compile(r"\s*(?:\w+: )?((?:at |in |on )?line \d+ of .*\bfile\b.*)")
-_TRACEBACK = "Traceback (most recent call last):"
-_CHAINS = ("During handling of the above", "The above exception was")
-
 
 class Grade(IntEnum):
-    """The degree to which a line explains a failure."""
+    """The severity of a message, as far as its form shows it."""
 
-    NONE = 0
-    COMPLAINT = 1  # Its words describe a problem, but it has no severity.
-    ERROR = 2
-    DECISIVE = 3  # It is fatal, ends a stack trace or gives a specific reason.
+    ROUTINE = 0  # Its label is that of a warning or less.
+    PLAIN = 1
+    COMPLAINT = 2  # It has no label, but its words describe a problem.
+    ERROR = 3
+    EXCEPTION = 4
+    FATAL = 5
 
 
-def find_decisive_line(
-    lines: Sequence[str], *, is_start: bool = True, minimum: Grade = Grade.COMPLAINT
-) -> str:
-    """Return the line that best explains a failure, without its timestamp and PID, or "" if none does.
+_GRADES = {
+    **dict.fromkeys(("fatal", "panic", "critical", "crit", "emerg", "alert", "致命的"), Grade.FATAL),
+    **dict.fromkeys(("error", "severe", "エラー"), Grade.ERROR),
+    **dict.fromkeys(("hint", "detail", "context"), Grade.PLAIN),
+    **dict.fromkeys(
+        ("warning", "warn", "notice", "note", "info", "debug", "statement", "警告"), Grade.ROUTINE
+    ),
+}
+_NAMES = "|".join(_GRADES)
+# A label is in capitals, begins the message, is enclosed in brackets, is a value, or ends with a colon.
+_SEVERITY = re.compile(rf"\b({_NAMES.upper()})\b|(?i:(?:^|[\[:=])({_NAMES})\b|\b({_NAMES}):)|\w(Warning): ")
+_EXCEPTION = re.compile(
+    r"(?:Exception in thread .*? |Caused by: )?(?:[\w$]+\.)*\w+(?:Error|Exception)(?: \[\w+\])?(?::|$)"
+)
+_TRACEBACK = "Traceback (most recent call last):"
+_CHAIN = re.compile(r".* above exception.*:$")  # Python joins two tracebacks with such a line.
+_SYSTEM_ERROR = re.compile("|".join(re.escape(os.strerror(code)) for code in errno.errorcode), re.IGNORECASE)
+_SHORTAGES = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.ENOMEM, errno.EIO, errno.EMFILE)
+_SHORTAGE = re.compile("|".join(map(os.strerror, _SHORTAGES)), re.IGNORECASE)
+_DENIED_ERROR = re.compile(r"(?i)\b(?:0|no) (?:error|fail)")
+# PostgreSQL and nginx mark a message about a single client in these ways.
+_ABOUT_CLIENT = re.compile(r"^\S+@\S+ [A-Z]+:|, client: ")
 
-    `lines` is the output of one start or, if `is_start` is false, that of the last seconds before a crash.
-    A running application also logs errors that it survives, so those lines need a higher grade.
+
+class Evidence(NamedTuple):
+    """The lines that an operator needs to see about a failure, without their timestamps and PIDs."""
+
+    lines: tuple[str, ...] = ()  # They keep the order of the output.
+    quote: str = ""  # The error that may stand for all lines. It is empty if none stands out.
+    grade: Grade = Grade.ROUTINE  # The grade of `quote`.
+    # The messages that no graver one follows. Only these can confirm a suspected cause.
+    final_errors: tuple[str, ...] = ()
+
+    def summarize(self) -> str:
+        """Return the lines as one text that begins with the quotation, because its end may be cut off."""
+        start = next((index for index, line in enumerate(self.lines) if line in self.quote), 0)
+        earlier = f" (after: {'; '.join(self.lines[:start])})" if start else ""
+        return "; ".join(self.lines[start:]) + earlier
+
+
+class _Message(NamedTuple):
+    """One message of a log. A stack trace is one message."""
+
+    source: int
+    position: int
+    following: int  # The number of later messages in its source.
+    grade: Grade
+    text: str
+
+
+def select_evidence(*sources: Sequence[str], is_start: bool = True, has_ended: bool = True) -> Evidence:
+    """Return the evidence in some logs of one start or, without `is_start`, of the seconds before a failure.
+
+    If the application has ended, its last lines count although they report no error.
     """
-    texts = [strip_prefix(make_plain(line)) for line in lines[-MAX_LINES:] if line.strip()]
-    best = ""
-    best_grade = minimum - 1
-    for index, grade, text in _grade_lines(texts):
-        is_final = grade is Grade.ERROR and index >= len(texts) - FINAL_LINES
-        if grade > best_grade and (is_start or is_final or grade is Grade.DECISIVE):
-            best = text
-            best_grade = grade
-    return best.strip()
+    logs = [_parse_messages(number, lines) for number, lines in enumerate(sources)]
+    messages = [message for log in logs for message in log]
+    # A running application also logs errors that it survives, and a start ends with its shutdown.
+    errors = [
+        message
+        for message in messages
+        if message.grade >= Grade.COMPLAINT
+        and (is_start or message.following < FINAL_LINES or message.grade is Grade.FATAL or not has_ended)
+    ]
+    lead = _find_lead(errors)
+    candidates = _list_candidates(logs, errors, lead, has_ended=has_ended)
+    lines = tuple(message.text for message in sorted(_limit(candidates)))
+    final = tuple(
+        message.text
+        for message in messages
+        if message.grade > Grade.ROUTINE and not _is_superseded(message, lead)
+    )
+    if lead is None or not _stands_out(lead, errors):
+        return Evidence(lines, final_errors=final)
+    quote = " ".join(message.text for message in (lead, *_list_details(logs[lead.source], lead)))
+    return Evidence(lines, quote, lead.grade, final)
+
+
+def summarize_evidence(output: str) -> str:
+    """Return the evidence in a program's output as one line, or "" if no error stands out in it."""
+    evidence = select_evidence(output.split("\n"))
+    return evidence.summarize() if evidence.quote else ""
 
 
 def find_grave_line(lines: Sequence[str]) -> str:
-    """Return the first line in which a running application reports an exhausted resource or a fatal error.
-
-    An error about one client, or about a setting that a reload has rejected, leaves the application working.
-    """
-    for line in lines[-MAX_LINES:]:
-        text = strip_prefix(make_plain(line))
-        head = text[:MAX_GRADED_CHARS]
-        is_fatal = _FATAL.search(head) and not (SPECIFIC_REASON.search(head) or _ABOUT_CLIENT.search(head))
-        if (is_fatal or _EXHAUSTION.search(head)) and _grade(head) is Grade.DECISIVE:
-            return text.strip()
-    return ""
-
-
-def lead_with(line: str, tail: str) -> str:
-    """Put a decisive line in front of the last lines of an output, unless those show it early."""
-    is_shown = " ".join(line.split()) in " ".join(tail.split())[: max(SHOWN_CHARS, len(line))]
-    return tail if is_shown else f"{line} ({tail})"
+    """Return the first error of a running application about a shortage, or else a fatal last line, or ""."""
+    messages = _parse_messages(0, lines)
+    errors = (item for item in messages if item.grade >= Grade.COMPLAINT and _is_shortage(item.text))
+    fatal = (item for item in messages[-1:] if item.grade is Grade.FATAL)
+    return next((item.text for item in (*errors, *fatal)), "")
 
 
 def make_plain(line: str) -> str:
@@ -137,7 +156,9 @@ def make_plain(line: str) -> str:
     The result may reveal a secret that the line had escaped, so the caller must mask it afterwards.
     """
     # A file that is truncated while its writer keeps it open begins with zero bytes.
-    line = line.lstrip("\0").rstrip().rpartition("\r")[2]
+    line = line.lstrip("\0").rstrip()
+    # A shell quotes a name that ends with a carriage return if its script has DOS line endings.
+    line = re.sub(r"\r(?=[:'\"])", "^M", line).rpartition("\r")[2]
     line = _ESCAPE_SEQUENCE.sub("", line[:MAX_READ_CHARS])
     text = replace_bodies(line)
     if text != line and line.startswith("{") and (found := _JSON_SEVERITY.search(line)):
@@ -158,59 +179,149 @@ def strip_prefix(line: str) -> str:
     return re.sub(r"^([A-Z]+:) +", r"\1 ", line)
 
 
-def _grade_lines(texts: Sequence[str]) -> Iterator[tuple[int, Grade, str]]:
-    """Yield the position, the grade and the text of each message, which may span several lines."""
+def _parse_messages(source: int, lines: Sequence[str]) -> list[_Message]:
+    kept = [line for line in lines[-MAX_LINES:] if line.strip()]
+    texts = [strip_prefix(make_plain(line.removeprefix(ERROR_MARK))) for line in kept]
+    marked = {text for text, line in zip(texts, kept, strict=True) if line.startswith(ERROR_MARK)}
+    found = [(grade, text.strip()) for grade, text in _split_messages(texts, marked) if text.strip()]
+    return [_Message(source, index, len(found) - index - 1, *pair) for index, pair in enumerate(found)]
+
+
+def _split_messages(texts: Sequence[str], marked: set[str]) -> Iterator[tuple[Grade, str]]:
+    """Yield the grade and the text of each message. A stack trace is reduced to its decisive exception."""
     index = 0
     while index < len(texts):
         text = texts[index]
+        # A trace beneath a warning describes an exception that the application has handled.
+        is_handled = index > 0 and "WARN" in texts[index - 1][:MAX_GRADED_CHARS]
+        traced = Grade.ROUTINE if is_handled else Grade.EXCEPTION
         if text.endswith(_TRACEBACK):
-            index = _find_end_of_traceback(texts, index)
-            yield index, Grade.DECISIVE, texts[index]
+            end = _find_end_of_traceback(texts, index)
+            frames = [line for line in texts[index:end] if line.lstrip().startswith('File "')]
+            yield from ((min(traced, Grade.PLAIN), frame) for frame in frames[-1:])
+            yield traced, texts[end]
+            index = end
         elif _EXCEPTION.match(text[:MAX_GRADED_CHARS]):
             trace = list(takewhile(_continues_trace, texts[index + 1 :]))
             roots = [line.removeprefix("Caused by: ") for line in trace if line.startswith("Caused by: ")]
-            # A trace beneath a warning describes an exception that the application has handled.
-            is_handled = index > 0 and re.search(r"\bWARN", texts[index - 1][:MAX_GRADED_CHARS])
+            yield traced, [text, *roots][-1]
             index += len(trace)
-            yield index, Grade.NONE if is_handled else Grade.DECISIVE, [text, *roots][-1]
-        elif location := _find_location(text, texts[index + 1 : index + 2]):
-            yield index, Grade.DECISIVE, f"{text} ({location})"
-        else:
-            grade = _grade(text[:MAX_GRADED_CHARS])
-            yield index, grade, _add_details(text, texts[index + 1 : index + 1 + _BANNER_LINES])
+        elif not is_stack_frame(text):
+            yield _grade(text, is_marked=text in marked), text
         index += 1
 
 
-def _grade(text: str) -> Grade:
-    if _HARMLESS.search(text) and not re.match(r"\W*(?:FATAL|PANIC|ERROR)\b", text):
-        return Grade.NONE
-    if _EXHAUSTION.search(text):
-        return Grade.DECISIVE
-    if SPECIFIC_REASON.search(text):
-        return Grade.NONE if re.match(r"\S+@\S+ ", text) else Grade.DECISIVE
-    if _SECONDARY.search(text) or text[:1].isspace():
-        return Grade.NONE
-    if _FATAL.search(text):
-        return Grade.DECISIVE
-    if _ERROR.search(text):
-        return Grade.ERROR
-    return Grade.COMPLAINT if _COMPLAINT.search(text) else Grade.NONE
+def is_stack_frame(line: str) -> bool:
+    """Return whether a line is a frame in a stack trace of Java, JavaScript or .NET."""
+    return line[:1].isspace() and line.lstrip().startswith(("at ", "... "))
 
 
-def _find_location(text: str, following: Sequence[str]) -> str:
-    """Return the place in a file that the next line gives for a message other than a warning, or ""."""
-    found = _LOCATION.match("".join(following)[:MAX_GRADED_CHARS])
-    return found[1] if found and not _HARMLESS.search(text[:MAX_GRADED_CHARS]) else ""
+def _grade(text: str, *, is_marked: bool) -> Grade:
+    head = text[:MAX_GRADED_CHARS]
+    label = _SEVERITY.search(head)
+    if label is not None:
+        grade = _GRADES.get(label[label.lastindex or 0].lower(), Grade.PLAIN)
+    elif is_marked:
+        grade = Grade.ERROR
+    else:
+        is_complaint = ERROR_WORDS.search(_DENIED_ERROR.sub("", head)) or _SYSTEM_ERROR.search(head)
+        grade = Grade.COMPLAINT if is_complaint else Grade.PLAIN
+    if grade >= Grade.COMPLAINT and _ABOUT_CLIENT.search(text) and not _is_shortage(text):
+        return Grade.COMPLAINT if ", client: " in text else Grade.ROUTINE
+    return grade
 
 
-def _add_details(text: str, following: Sequence[str]) -> str:
-    """Join a heading with the lines that it introduces."""
-    if text.endswith(":"):
-        return " ".join([text, *(line.strip() for line in islice(following, 1))])
-    if text.endswith("***") and following:
-        details = takewhile(lambda line: not line.endswith("***"), following)
-        return f"{text.strip('* ')}: {'; '.join(line.strip('> ') for line in details)}"
-    return text
+def _is_shortage(text: str) -> bool:
+    return _SHORTAGE.search(text[:MAX_GRADED_CHARS]) is not None
+
+
+def _find_lead(errors: Sequence[_Message]) -> _Message | None:
+    """Return the gravest error. Of several in a row, the later ones are usually consequences of the first."""
+    top = max((message.grade for message in errors), default=None)
+    gravest = [message for message in errors if message.grade is top]
+    if top is None or top >= Grade.EXCEPTION:
+        return next(iter(gravest), None)
+    places = {(message.source, message.position) for message in gravest}
+    firsts = [message for message in gravest if (message.source, message.position - 1) not in places]
+    return min(firsts, key=lambda message: message.following)
+
+
+def _is_superseded(message: _Message, lead: _Message | None) -> bool:
+    """Return whether the application has outlived a message, and has then reported a graver error."""
+    if lead is None or message.grade >= lead.grade:
+        return False
+    return message.source != lead.source or message.position < lead.position
+
+
+def _stands_out(lead: _Message, errors: Sequence[_Message]) -> bool:
+    """Return whether an error may stand for the failure, although that is only a guess."""
+    if lead.grade >= Grade.EXCEPTION:
+        return True
+    own = [message for message in errors if message.source == lead.source]
+    if lead.grade is Grade.ERROR:
+        return any(message.grade is Grade.ERROR and message.following < FINAL_LINES for message in own)
+    return own[-1].following == 0 and len({_identify(message) for message in errors}) == 1
+
+
+def _list_details(log: Sequence[_Message], heading: _Message) -> Sequence[_Message]:
+    """Return the messages that a heading introduces."""
+    count = 1 if heading.text.endswith(":") else _HEADING_LINES if heading.text.endswith("***") else 0
+    return log[heading.position + 1 :][:count]
+
+
+def _list_candidates(
+    logs: Sequence[Sequence[_Message]], errors: Sequence[_Message], lead: _Message | None, *, has_ended: bool
+) -> Iterator[_Message]:
+    """Yield the messages that are worth showing, most important first."""
+    ends = [[message for message in log[-FINAL_LINES:] if has_ended][::-1] for log in logs]
+    notable = [list(filter(_is_notable, end)) for end in ends]
+    if lead is None:
+        latest = [message for end in (notable if any(notable) else ends) for message in end]
+        yield from sorted(latest, key=lambda message: message.following)[:MAX_ROUTINE_LINES]
+        return
+    log = logs[lead.source]
+    before = list(filter(_is_notable, reversed(log[max(0, lead.position - 2) : lead.position])))
+    by_grade = sorted(errors, key=lambda message: (-message.grade, message.following))
+    yield lead
+    yield from _list_details(log, lead)
+    yield from (message for end in notable for message in end[:1])
+    yield from before[:1]
+    yield from (message for message in by_grade if message.grade >= Grade.ERROR)
+    yield from before[1:]
+    yield from by_grade
+    yield from filter(_is_notable, log[lead.position + 1 :][:2])
+    yield from (message for end in notable for message in end)
+
+
+def _is_notable(message: _Message) -> bool:
+    """Return whether a message may matter. Some programs label the error of a system call as a warning."""
+    return message.grade > Grade.ROUTINE or _SYSTEM_ERROR.search(message.text[:MAX_GRADED_CHARS]) is not None
+
+
+def _identify(message: _Message) -> str:
+    return re.sub(r"\d+", "0", message.text[:MAX_GRADED_CHARS])
+
+
+def _is_same(first: str, second: str) -> bool:
+    """Return whether two texts are one message. Two logs may have it with and without the program's name."""
+    return first == second or first.endswith(f": {second}") or second.endswith(f": {first}")
+
+
+def _limit(candidates: Iterator[_Message]) -> list[_Message]:
+    """Return the first distinct messages that fit."""
+    chosen = dict[str, _Message]()
+    words = 0
+    for message in candidates:
+        key = _identify(message)
+        count = len(message.text[:MAX_GRADED_CHARS].split())
+        is_repeat = any(_is_same(key, other) for other in chosen)
+        if is_repeat or (chosen and words + count > MAX_SHOWN_WORDS):
+            continue
+        chosen[key] = message
+        words += count
+        if len(chosen) == MAX_SHOWN_LINES:
+            break
+    return list(chosen.values())
 
 
 def _find_end_of_traceback(texts: Sequence[str], start: int) -> int:
@@ -218,10 +329,10 @@ def _find_end_of_traceback(texts: Sequence[str], start: int) -> int:
     end = start
     for index in range(start + 1, len(texts)):
         text = texts[index]
-        if text[:1].isspace() or text.endswith(_TRACEBACK) or text.startswith(_CHAINS):
+        if text[:1].isspace() or text.endswith(_TRACEBACK) or _CHAIN.match(text[:MAX_GRADED_CHARS]):
             continue
         end = index
-        if not "".join(texts[index + 1 : index + 2]).startswith(_CHAINS):
+        if not _CHAIN.match("".join(texts[index + 1 : index + 2])[:MAX_GRADED_CHARS]):
             break
     return end
 

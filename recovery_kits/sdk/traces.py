@@ -18,6 +18,8 @@ class Traces(NamedTuple):
     killed: str = ""  # The unit whose main process has received SIGKILL.
     exited_pids: tuple[int, ...] = ()  # The main processes of the units that have failed.
     user: str = ""  # The user as which `files` are read. Set it if the application can choose their paths.
+    # The unit files and scripts that start it. The logs that they name are read, and a #! line is verified.
+    sources: tuple[Path, ...] = ()
 
 
 class LeavesTraces(ABC):

@@ -16,9 +16,9 @@ from agent.system.systemd.unit_properties import parse_commands, parse_unit, sho
 from agent.system.text import shell_word
 from recovery_kits.contract import Check, CommandFailed, Run
 from recovery_kits.linux.cgroups import pids_in
-from recovery_kits.sdk.log_lines import MAX_LINES, find_decisive_line
+from recovery_kits.linux.journal import Period, read_entries, summarize_entries
+from recovery_kits.sdk.log_lines import select_evidence
 from recovery_kits.sdk.output import read_output
-from recovery_kits.sdk.results import last_lines
 from recovery_kits.sdk.traces import Traces
 
 QUERY_ERRORS = (CommandFailed, OSError, ValueError)  # The exceptions that `query_unit` raises.
@@ -34,7 +34,7 @@ _PROPERTIES = (
     *("Triggers", "Accept", "InactiveEnterTimestampMonotonic", "ExecMainStatus"),
     *("TimersCalendar", "TimersMonotonic", "Persistent", "RandomizedDelayUSec", "AccuracyUSec"),
     *("ControlPID", "TimeoutStartUSec", "StateChangeTimestampMonotonic", "ExecMainPID"),
-    "TimeoutStopUSec",
+    *("TimeoutStopUSec", "FragmentPath", "DropInPaths"),
 )
 _SECONDS = {"y": 31_557_600, "month": 2_629_800, "w": 604_800, "d": 86_400, "h": 3_600, "min": 60, "s": 1}
 _TERMINATED = "143"  # The exit status with which a JVM or a shell answers SIGTERM.
@@ -82,6 +82,7 @@ class UnitStatus:
     exit_status: int = 0  # The status with which that process has exited by itself, or 0.
     has_start_post: bool = False  # The start includes an ExecStartPost command.
     stop_deadline_s: float = math.inf  # The monotonic time at which TimeoutStopSec ends the running stop.
+    sources: tuple[Path, ...] = ()  # The unit's files, and the programs that start it.
 
     @property
     def stopped(self) -> bool:
@@ -159,6 +160,7 @@ async def query_unit(run: Run, name: str) -> UnitStatus:
         exit_status=int(values["ExecMainStatus"] or 0) if values["ExecMainCode"] == _EXITED else 0,
         has_start_post=bool(values["ExecStartPost"]),
         stop_deadline_s=_find_stop_deadline(values),
+        sources=_list_sources(values),
     )
 
 
@@ -169,31 +171,38 @@ def describe_traces(name: str, observed: Sequence[UnitStatus]) -> Traces:
         out_of_memory=next((unit.name for unit in observed if unit.result == "oom-kill"), ""),
         killed=next((unit.name for unit in observed if unit.has_received_sigkill), ""),
         exited_pids=tuple(unit.exited_pid for unit in observed if unit.exited_pid),
+        sources=tuple(dict.fromkeys(path for unit in observed for path in unit.sources)),
     )
 
 
 async def explain_failure(run: Run, unit: UnitStatus, reason: str, *, is_start: bool) -> Check:
-    """Return the failure `reason` with the decisive line of the unit's latest run, or else its last lines.
+    """Return the failure `reason` with the evidence in the output of the unit's latest run.
 
-    A run that has received SIGKILL has no decisive line.
+    The output of a run that has received SIGKILL does not explain its end.
     """
-    journal = await _read_journal(run, unit, *(() if is_start else (f"--since=-{CRASH_PERIOD_S}s",)))
-    line = "" if unit.has_received_sigkill else find_decisive_line(journal.split("\n"), is_start=is_start)
+    lines = [] if unit.has_received_sigkill else await _read_output(run, unit, is_start=is_start)
     status = f"exit status {unit.exit_status}; " if unit.exit_status else ""
+    status = "killed by SIGKILL; " if unit.has_received_sigkill else status
     reason = f"{reason} ({status}see `journalctl -u {shell_word(unit.name)}`)"
-    return Check.failed(reason, output=line or last_lines(journal))
+    evidence = await asyncio.to_thread(select_evidence, lines, is_start=is_start)
+    return Check.failed(reason, output=evidence.summarize())
 
 
-async def _read_journal(run: Run, unit: UnitStatus, *filters: str) -> str:
-    """Return the end of the output of the unit's latest run, or "" if it is unavailable."""
+async def _read_output(run: Run, unit: UnitStatus, *, is_start: bool) -> list[str]:
+    """Return the end of the output of the unit's latest run, or nothing if it is unavailable."""
+    period = None if is_start else Period(time.time() - CRASH_PERIOD_S, time.time() + JOURNAL_TIMEOUT_S)
     if unit.invocation:
-        options = ("--quiet", "--no-pager", "--output=cat", f"--lines={MAX_LINES}", *filters)
         with suppress(CommandFailed, OSError):  # TimeoutError is an OSError.
             async with asyncio.timeout(JOURNAL_TIMEOUT_S):
-                return await read_output(
-                    run, "journalctl", *options, f"_SYSTEMD_INVOCATION_ID={unit.invocation}"
-                )
-    return ""
+                entries = await read_entries(run, [f"_SYSTEMD_INVOCATION_ID={unit.invocation}"], period)
+                return summarize_entries(entries).lines
+    return []
+
+
+def _list_sources(values: Mapping[str, str]) -> tuple[Path, ...]:
+    programs = (command.program for command in parse_commands(values, "ExecStartPre", "ExecStart"))
+    paths = (values["FragmentPath"], *split_list(values["DropInPaths"]), *programs)
+    return tuple(Path(path) for path in paths if path.startswith("/"))
 
 
 def _find_reload(values: Mapping[str, str]) -> float:

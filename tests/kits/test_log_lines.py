@@ -1,4 +1,4 @@
-"""The selection of the decisive line, on the output of Debian's applications."""
+"""The selection of the evidence, on the output of Debian's applications."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ from random import Random
 
 import pytest
 
-from recovery_kits.sdk.log_lines import find_decisive_line, lead_with, strip_prefix
+from recovery_kits.sdk.log_lines import MAX_SHOWN_LINES, select_evidence, strip_prefix, summarize_evidence
 
-# The output of a failed start, and its decisive line.
+NO_PID = "cat: /run/ledger.pid: No such file or directory"
+# The output of a failed start, and the line that is quoted, which is "" if none stands out.
 STARTS = {
     "postgresql": (
         """Error: /usr/lib/postgresql/15/bin/pg_ctl start -D /var/lib/postgresql/15/main exited with status 1:
@@ -16,14 +17,14 @@ STARTS = {
 2027-01-04 05:00:01.123 GMT [812] FATAL:  configuration file "a.conf" contains errors
 pg_ctl: could not start server
 Examine the log output.""",
-        'LOG: unrecognized configuration parameter "shared_bufers" in file "a.conf"',
+        'FATAL: configuration file "a.conf" contains errors',
     ),
     "postgresql access rules": (
         """2027-01-04 05:45:07.872 UTC [952] LOG:  listening on IPv6 address "::", port 5432
 2027-01-04 05:45:07.872 UTC [952] LOG:  invalid authentication method "scram-sha256"
 2027-01-04 05:45:07.872 UTC [952] CONTEXT:  line 106 of configuration file "pg_hba.conf"
 2027-01-04 05:45:07.872 UTC [952] FATAL:  could not load pg_hba.conf""",
-        'LOG: invalid authentication method "scram-sha256" (line 106 of configuration file "pg_hba.conf")',
+        "FATAL: could not load pg_hba.conf",
     ),
     "located warning": (
         'WARNING: it is deprecated\nCONTEXT: line 3 of configuration file "a.conf"\nFATAL: it is locked',
@@ -40,8 +41,8 @@ Reading the configuration file, at line 2277
 >>> 'maxmemry 1g'
 Bad directive or wrong number of arguments""",
         (
-            "FATAL CONFIG FILE ERROR (Redis 7.0.15): Reading the configuration file, at line 2277; "
-            "'maxmemry 1g'; Bad directive or wrong number of arguments"
+            "*** FATAL CONFIG FILE ERROR (Redis 7.0.15) *** Reading the configuration file, at line 2277 "
+            ">>> 'maxmemry 1g' Bad directive or wrong number of arguments"
         ),
     ),
     "redis port": (
@@ -63,10 +64,7 @@ AH00526: Syntax error on line 226 of /etc/apache2/apache2.conf:
 Invalid command 'Lisen', perhaps misspelled
 Action 'start' failed.
 The Apache error log may have more information.""",
-        (
-            "AH00526: Syntax error on line 226 of /etc/apache2/apache2.conf: "
-            "Invalid command 'Lisen', perhaps misspelled"
-        ),
+        "",
     ),
     "gunicorn": (
         """[2027-01-04 05:00:01 +0000] [55] [INFO] Booting worker with pid: 55
@@ -104,7 +102,7 @@ Caused by: java.net.UnknownHostException: db.example
 \t... 1 more""",
         "java.net.UnknownHostException: db.example",
     ),
-    "script": ("starting\ncannot reach the licence server\ncleaning up", "cannot reach the licence server"),
+    "script": ("starting\ncannot reach the licence server\ncleaning up", ""),
     "json records": (
         """{"level":"info","ts":1.5,"msg":"cannot raise the limit: permission denied"}
 {"level":"fatal","ts":1.6,"msg":"loading config","error":"no key \\"a\\""}""",
@@ -123,22 +121,65 @@ Caused by: java.net.UnknownHostException: db.example
     "progress": ("10%\r50%\rERROR: it is locked\r", "ERROR: it is locked"),
     "japanese": (
         "起動しています\n警告: 接続に失敗\n設定を読み込めません\n終了します",
-        "設定を読み込めません",
+        "",
     ),
     "japanese reason": (
         "LOG:  bindできませんでした: アドレスは既に使用中です\nFATAL:  ソケットを作成できませんでした",
-        "LOG: bindできませんでした: アドレスは既に使用中です",
+        "FATAL: ソケットを作成できませんでした",
     ),
-    "rust": ("thread 'main' panicked at a.rs:4:\nno key db", "thread 'main' panicked at a.rs:4: no key db"),
+    "rust": ("thread 'main' panicked at a.rs:4:\nno key db", ""),
+    "java option": (
+        """Invalid maximum heap size: -Xmx2GB
+Error: Could not create the Java Virtual Machine.
+Error: A fatal exception has occurred. Program will exit.""",
+        "Error: Could not create the Java Virtual Machine.",
+    ),
+    "harmless complaint": (
+        f"{NO_PID}\nStarting\nFATAL: the journal is too old",
+        "FATAL: the journal is too old",
+    ),
+    "harmless complaint without error": (f"{NO_PID}\nStarting\nthe journal is too old", ""),
+    "survived error": ("ERROR: no metrics\n" + "INFO loading\n" * 9 + "a.conf:12: '}' expected", ""),
+    "long shutdown": ("one\nno key db\nFATAL: it ends\n" + "INFO stopping\n" * 99, "FATAL: it ends"),
+    "journal priority": ("starting\n<3>a.conf:12: '}' expected\nexiting", "a.conf:12: '}' expected"),
+    "dos line endings": ("start.sh: 2: cd\r: not found", ""),
     "summary": ("14 tables checked, 0 failed\nno error was found", ""),
     "no error": ("starting\nWARNING: could not read the cache\nready", ""),
+}
+# The text that names the cause, for each start whose quotation lacks it.
+CAUSES = {
+    "postgresql": "shared_bufers",
+    "postgresql access rules": 'invalid authentication method "scram-sha256"\nCONTEXT: line 106',
+    "redis port": "Address already in use",
+    "apache": "line 226 of /etc/apache2/apache2.conf:\nInvalid command 'Lisen'",
+    "script": "cannot reach the licence server",
+    "japanese": "設定を読み込めません",
+    "japanese reason": "アドレスは既に使用中です",
+    "rust": "no key db",
+    "java option": "-Xmx2GB",
+    "harmless complaint without error": "the journal is too old",
+    "survived error": "a.conf:12",
+    "long shutdown": "no key db",
+    "dos line endings": "cd^M: not found",
 }
 
 
 @pytest.mark.parametrize("name", STARTS)
-def test_decisive_line_of_failed_start(name: str) -> None:
+def test_evidence_of_failed_start_has_its_cause(name: str) -> None:
     output, expected = STARTS[name]
-    assert find_decisive_line(output.split("\n")) == expected
+    evidence = select_evidence(output.split("\n"))
+    assert evidence.quote == expected
+    assert CAUSES.get(name, expected) in ("\n" if name in CAUSES else " ").join(evidence.lines)
+
+
+def test_evidence_has_last_line_of_each_log_and_no_line_twice() -> None:
+    journal = ["web: [emerg] no key", "see web.log"]
+    assert select_evidence(journal, ["[emerg] no key", "closing"]).lines == (*journal, "closing")
+
+
+def test_running_application_has_no_evidence_without_error() -> None:
+    assert select_evidence(["GET / 200"], has_ended=False).lines == ()
+    assert select_evidence(["GET / 200"]).lines == ("GET / 200",)
 
 
 def test_errors_that_application_has_survived_do_not_explain_crash() -> None:
@@ -148,8 +189,8 @@ def test_errors_that_application_has_survived_do_not_explain_crash() -> None:
         '2027-01-04 05:00:01.123 UTC [9] shop@shop FATAL:  password authentication failed for user "shop"',
         "LOG: could not receive data from client: Connection reset by peer",
     ]
-    assert find_decisive_line(lines, is_start=False) == ""
-    assert find_decisive_line([*lines, "PANIC: broken"], is_start=False) == "PANIC: broken"
+    assert select_evidence(lines[:-1], is_start=False).quote == ""
+    assert select_evidence([*lines, "PANIC: broken"], is_start=False).quote == "PANIC: broken"
 
 
 @pytest.mark.parametrize(
@@ -170,17 +211,17 @@ def test_timestamp_and_pid_are_removed(prefix: str) -> None:
     assert strip_prefix(f"{prefix}FATAL: port 80 at 12:00:00") == "FATAL: port 80 at 12:00:00"
 
 
-def test_reason_begins_with_decisive_line_unless_it_shows_that_early() -> None:
-    assert lead_with("no table", "no table; bye") == "no table; bye"
-    assert lead_with("no table", "bye") == "no table (bye)"
-    assert lead_with("", "bye") == "bye"
+def test_summary_begins_with_quotation() -> None:
+    assert summarize_evidence("one\nERROR: two\nthree") == "ERROR: two; three (after: one)"
+    assert summarize_evidence("bye") == ""
 
 
-def test_shuffled_and_truncated_output_yields_one_line() -> None:
+def test_shuffled_and_truncated_output_yields_few_lines_with_the_quotation() -> None:
     random = Random(1)
     known = [line for output, _ in STARTS.values() for line in output.split("\n")]
     for _ in range(200):
         lines = [line[: random.choice([1, 30, 200])] for line in random.choices(known, k=random.randrange(9))]
-        found = find_decisive_line(lines, is_start=random.random() < 0.5)
-        assert "\n" not in found
-        assert len(found) <= sum(map(len, lines)) + 2 * len(lines)
+        found = select_evidence(lines, lines[::2], is_start=random.random() < 0.5)
+        assert "\n" not in found.quote + found.summarize()
+        assert len(set(found.lines)) == len(found.lines) <= MAX_SHOWN_LINES
+        assert not found.quote or any(found.quote.startswith(line) for line in found.lines)

@@ -42,7 +42,8 @@ PROGRAMS = {
     "rejected": "echo 'error: Zq7xrejected'; exit 9",
     "record": 'cat >>"$1"',
     # The agent logs to a file here. An entry of its standard error has this form in the journal.
-    "journalctl": "sed 's/^/2027-01-05T10:00:00.000000+0000 a kage[1]: /' HOME/a-0.log",
+    "journalctl": 'case "$*" in *--dmesg) exit; esac\n'
+    "sed 's/^/2027-01-05T10:00:00.000000+0000 a kage[1]: /' HOME/a-0.log | tac",
 }
 IN_EVENTS = {"start", "check", "recover", "hang", "health", "rejected"}
 TABLES = """

@@ -35,7 +35,7 @@ from tests.released.schema import schema
 
 # The JSON fields that were added to the topics of the previous release, which ignores them.
 ADDED_FIELDS = {
-    "diagnoses": {"reason", "output"},
+    "diagnoses": {"reason", "output", "lines", "observations"},
     "essentials": {"scripted_log_directories"},
     "examine-paths": {"is_private"},
     "host": {"jobs"},

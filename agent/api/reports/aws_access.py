@@ -27,11 +27,15 @@ class AccessFailure(NamedTuple):
     subject: str
     operation: str  # Empty if it is unknown.
     code: str  # The error code.
+    reason: str = ""  # AWS's own reason for a denial, which names the type of the policy.
+    is_overridden: bool = False  # That policy overrides any permission that is added to the role.
 
     def to_view(self, node: str) -> ConditionView:
         """Return the failure as a condition of `node`."""
         text = f"{self.operation}: {self.code}" if self.operation else self.code
         phrase = {"id": "about", "what": self.operation, "why": self.code}
+        if self.reason:
+            phrase["overridden" if self.is_overridden else "reason"] = self.reason
         return ConditionView(
             node=node, kind=self.kind, subject=self.subject, state="healthy", text=text, phrase=phrase
         )
@@ -41,4 +45,7 @@ class AccessFailure(NamedTuple):
         """Return the failure that a condition carries, or None if the condition is of another kind."""
         if view.kind not in KINDS or view.phrase is None:
             return None
-        return cls(view.kind, view.subject, str(view.phrase.get("what")), str(view.phrase.get("why")))
+        phrase = view.phrase
+        reason = str(phrase.get("overridden", phrase.get("reason", "")))
+        operation, code = str(phrase.get("what")), str(phrase.get("why"))
+        return cls(view.kind, view.subject, operation, code, reason, "overridden" in phrase)

@@ -19,6 +19,7 @@ CHECK_ANSWER = "check-answer"
 OBSERVED = "observed"
 FACTS = (DISK_FULL, NO_INODES, READ_ONLY, OUT_OF_MEMORY, PORT_TAKEN, CERTIFICATE_EXPIRED)
 ORDER = (*FACTS, LOG_LINE, CHECK_ANSWER, OBSERVED)
+LINE_SEPARATOR = " | "  # It joins the lines of the evidence in an event, which has a single line.
 
 
 class UntriedSettings(msgspec.Struct, frozen=True, kw_only=True):
@@ -26,6 +27,13 @@ class UntriedSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     files: str  # The first paths, separated by commas.
     restore_command: str  # It restores the previous versions on that node.
+
+
+class Observation(msgspec.Struct, frozen=True, kw_only=True):
+    """Something that a node has verified, but that is not proved to be the cause. It has an ID of `Cause`."""
+
+    id: str
+    values: dict[str, str | list[str]] = msgspec.field(default_factory=dict)
 
 
 class Cause(msgspec.Struct, frozen=True, kw_only=True):
@@ -51,6 +59,8 @@ class Cause(msgspec.Struct, frozen=True, kw_only=True):
     # sends none, and any value of a cause from that release may contain output.
     reason: str | None = None
     output: str = ""  # The output of the script or check that explains the value `why` or `answer`.
+    lines: list[str] = []  # The lines of the application's output that are the evidence for the failure.
+    observations: list[Observation] = []
 
     def reveal(self) -> Cause:
         """Return the cause for an operator, with the output in its values."""
@@ -62,14 +72,16 @@ class Cause(msgspec.Struct, frozen=True, kw_only=True):
 
     def conceal(self) -> Cause:
         """Return the cause with all that a program has printed in `output`, and none of it elsewhere."""
+        lines = LINE_SEPARATOR.join(self.lines)
         if self.is_fact or (self.reason is not None and self.id != LOG_LINE):
-            return msgspec.structs.replace(self, evidence="", output=self.output or self.evidence)
+            output = LINE_SEPARATOR.join(filter(None, (self.output, lines))) or self.evidence
+            return msgspec.structs.replace(self, evidence="", output=output, lines=[])
         quoted = next(
             (str(self.values[name]) for name in ("line", "answer", "why") if name in self.values), ""
         )
         why = separate_output(quoted, None)[0] if self.reason is None else self.reason
         return msgspec.structs.replace(
-            self, id=OBSERVED, values={"why": why}, evidence="", reason=why, output=quoted
+            self, id=OBSERVED, values={"why": why}, evidence="", reason=why, output=lines or quoted, lines=[]
         )
 
     @property

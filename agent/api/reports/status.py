@@ -211,7 +211,8 @@ class Explained(msgspec.Struct, frozen=True, kw_only=True):
 class CauseEntry(msgspec.Struct, frozen=True, kw_only=True):
     """One fault with its consequences and its remedy, computed by `agent.health.causes.causes`.
 
-    Its sentence is "EFFECT, because CAUSE", or the cause alone if `effect` is None.
+    Its sentence is "EFFECT, because CAUSE", or the cause alone if `effect` is None. Without `is_proved`,
+    it is "EFFECT; CAUSE", because `cause` then only states what has been observed.
     """
 
     kind: str  # The kind of fault, such as "aws-denied". It does not change with a retry or a new wording.
@@ -223,6 +224,8 @@ class CauseEntry(msgspec.Struct, frozen=True, kw_only=True):
     consequences: list[Statement] = []
     advice: Advice | None = None
     explains: Explained = Explained()
+    is_proved: bool = True
+    output: str = ""  # The evidence, which consists of some lines of the application's output.
 
 
 class QuorumView(msgspec.Struct, frozen=True, kw_only=True):

@@ -7,30 +7,34 @@ from __future__ import annotations
 
 import os
 import shutil
+import subprocess
+import sys
 from argparse import Namespace
 from pathlib import Path
 
 from agent.cli.ui.times import time_range
 from agent.system.demo_files import LOG_FILE, POWER_SWITCH
+from agent.system.systemd import journal
 from agent.terminal import exits
 from agent.terminal.output import print_error
 
 DEFAULT_LINES = 100
+# Without an exact name, journalctl fails if the pattern matches nothing in the journal.
+_UNITS = ("--unit=kagemusha.service", "--unit=kagemusha*")
 
 
 def show_logs(options: Namespace) -> int:
-    """Run `kage logs`: replace this process with `journalctl`, which then handles signals and the output."""
+    """Run `kage logs`."""
     home: Path = options.socket.absolute().parent.parent
     if (home / POWER_SWITCH).is_fifo():
         return _show_demo_log(home / LOG_FILE, options)
-    program = shutil.which("journalctl")
-    if program is None:
+    if shutil.which("journalctl") is None:
         print_error(
             "cannot read the agent's log, because journalctl is not installed on this host",
             "without systemd, the agent logs to its standard error; `kage events` shows the cluster's events",
         )
         return exits.REFUSED
-    return os.execv(program, [program, *_journalctl_arguments(options)])  # noqa: S606 (no shell is wanted)
+    return _show_journal(options)
 
 
 def _show_demo_log(file: Path, options: Namespace) -> int:
@@ -48,16 +52,19 @@ def _show_demo_log(file: Path, options: Namespace) -> int:
     return os.execv(program, [program, "-n", str(options.limit or DEFAULT_LINES), *follow, str(file)])  # noqa: S606
 
 
-def _journalctl_arguments(options: Namespace) -> list[str]:
-    """Return the arguments of `journalctl` that correspond to the options of `kage logs`."""
-    since, until = time_range(options.since, options.until)
-    has_range = options.since is not None or options.until is not None
+def _show_journal(options: Namespace) -> int:
+    """Replace this process with `journalctl`, unless the entries must be put in order first."""
+    start, end = time_range(options.since, options.until)
+    since = None if options.since is None else start
+    until = None if options.until is None else end
+    output = journal.JSON if options.json else journal.TEXT
+    has_range = since is not None or until is not None
+    if has_range and options.limit and not options.follow:
+        argv = journal.build_command(_UNITS, output=output, since=since, until=until, newest=options.limit)
+        done = subprocess.run(argv, stdout=subprocess.PIPE, check=False)
+        sys.stdout.write(journal.restore_order(done.stdout.decode(errors="replace")))
+        return done.returncode
     lines = options.limit or ("all" if has_range else DEFAULT_LINES)
-    return [
-        # Without an exact name, journalctl fails if the pattern matches nothing in the journal.
-        *("--unit=kagemusha.service", "--unit=kagemusha*", "--no-pager", f"--lines={lines}"),
-        f"--output={'json' if options.json else 'short-iso-precise'}",
-        *([] if options.since is None else [f"--since=@{since:.0f}"]),
-        *([] if options.until is None else [f"--until=@{until:.0f}"]),
-        *(["--follow"] if options.follow else []),
-    ]
+    selection = (*_UNITS, f"--lines={lines}", *(["--follow"] if options.follow else []))
+    argv = journal.build_command(selection, output=output, since=since, until=until)
+    return os.execv(argv[0], argv)  # noqa: S606

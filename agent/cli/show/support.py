@@ -17,7 +17,7 @@ import shutil
 import socket
 import time
 from argparse import Namespace
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from subprocess import DEVNULL
@@ -38,6 +38,7 @@ from agent.system.processes.child import Child
 from agent.system.processes.programs import KAGE_COMMAND
 from agent.system.processes.spawner import Lane, spawn
 from agent.system.sizes import format_bytes
+from agent.system.systemd.journal import TEXT, build_command, restore_order
 from agent.system.text import one_line
 from agent.terminal import exits
 from agent.terminal.archive import pack
@@ -60,14 +61,14 @@ REPORTS: Mapping[str, tuple[str, ...]] = {  # Arguments of `kage`, by file name 
     "check.txt": ("check",),
     "doctor.txt": ("doctor",),
 }
-_JOURNALCTL = ("journalctl", "--no-pager", "--quiet", "--output=short-iso-precise")
+_LOG_ENTRIES = 20_000
+_KERNEL_ENTRIES = 5_000
 # The other units run applications, or commands that quote them. A script can log in the agent's unit too.
 _OWN_LOG = (
     *("--unit=kagemusha.service", "--unit=kagemusha-console.service"),
     *("--identifier=kagemusha", "--identifier=kage", "--identifier=systemd"),
 )
 PROGRAMS: Mapping[str, tuple[str, ...]] = {  # System commands, by file name in the bundle.
-    "log-kernel.txt": (*_JOURNALCTL, "--lines=5000", "--dmesg"),
     "services.txt": (
         *("systemctl", "--no-pager", "show", "kagemusha*"),
         "--property=Id,UnitFileState,ActiveState,SubState,Result,StatusText,StateChangeTimestamp",
@@ -165,21 +166,29 @@ def _collectors(options: Namespace, disk: BlockingRunner, withheld: str) -> Iter
     for name, arguments in REPORTS.items():
         yield name, partial(_capture_output, *KAGE_COMMAND, *arguments, *path_options, withheld=withheld)
     yield "log.txt", partial(_capture_log, options, disk)
+    yield "log-kernel.txt", partial(_capture_journal, ["--dmesg"], _KERNEL_ENTRIES)
     for name, program in PROGRAMS.items():
         yield name, partial(_capture_output, *program)
 
 
 async def _capture_log(options: Namespace, disk: BlockingRunner) -> str:
     """Return the log of the product's units, or only the part in which all output is marked as such."""
-    argv = (*_JOURNALCTL, "--lines=20000")
     if options.include_output:
-        return await _capture_output(*argv, "--unit=kagemusha*")
+        return await _capture_journal(["--unit=kagemusha*"], _LOG_ENTRIES)
     since = await disk.run(partial(find_log_start, options.state_dir / EVENTS_FILE))
     if since is None:
         raise _CollectionError(
             "a node has run a release that does not mark output in the log; use --include-output"
         )
-    return await _capture_output(*argv, *_OWN_LOG, f"--since=@{since:.6f}")
+    return await _capture_journal(_OWN_LOG, _LOG_ENTRIES, since)
+
+
+async def _capture_journal(selection: Sequence[str], newest: int, since: float | None = None) -> str:
+    """Return the newest entries that `selection` matches, oldest first."""
+    if shutil.which("journalctl") is None:
+        raise _CollectionError("journalctl is not installed")
+    argv = build_command(("--quiet", *selection), output=TEXT, since=since, newest=newest)
+    return restore_order(await _capture_output(*argv))
 
 
 async def _capture_output(*argv: str, withheld: str = "") -> str:

@@ -21,7 +21,7 @@ _GUESSES = frozenset({"shared-cause", "repair-client-path", "inconclusive"})
 
 
 def cause_rows(entry: CauseEntry, seen_from: str, max_consequences: int | None = None) -> list[Row]:
-    """Render the sentence of an entry, followed by its advice and its consequences."""
+    """Render the sentence of an entry, followed by its advice, its evidence and its consequences."""
     catalogue = texts(language())
     state = state_name(entry.state).capitalize()
     line = catalogue.fill(
@@ -30,6 +30,7 @@ def cause_rows(entry: CauseEntry, seen_from: str, max_consequences: int | None =
     rows = [Row((Cell(line, state_style(entry.state)),))]
     if entry.advice is not None:
         rows.append(Row((Cell(advice_text(entry.advice, seen_from, language()), "bold"),), indent=2))
+    rows += [Row((Cell(f"> {text}"),), indent=2) for text in entry.output.split("\n") if text]
     consequences = (statement_text(item, language()) for item in entry.consequences[:max_consequences])
     return [*rows, *(Row((Cell(f"- {text}"),), indent=2) for text in consequences)]
 

@@ -145,6 +145,7 @@ def _count_words(page: Page) -> int:
 
 def _cut_page(page: Page, entry: CauseEntry, seen_from: str, max_words: int) -> Page:
     """Return the sentence and the advice of a page's only entry, and as many further rows as fit."""
+    entry = replace(entry, output="")  # The evidence follows as far as it fits.
     rows = cause_rows(entry, seen_from, 0)
     if _count_words(rows) > max_words:  # The effect may list any number of services.
         rows = cause_rows(replace(entry, effect=None), seen_from, 0)

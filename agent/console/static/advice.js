@@ -76,7 +76,7 @@ export function Remedy({ model, hierarchy, entry }) {
 function Alarms({ active, stepCommands, now }) {
   const isNew = ({ command }, index) => command && !stepCommands.includes(command) && active.findIndex((alarm) => alarm.command === command) === index;
   return html`<h2>${t("active-alarms")}</h2><ul class="alarms">${active.map((alarm, index) => html`<li key=${alarm.text}>${shape(TONE_SHAPES[alarm.tone])}<div>${noBreak(alarm.since ? alarm.text.replace(/[.。]$/, "") : alarm.text)}
-    ${alarm.since && html` <span class="soft nb">(${t("since", { time: moment(alarm.since, now) })})</span>`}${alarm.consequences?.map((text) => html`<p class="soft" key=${text}>${noBreak(text)}</p>`)}${isNew(alarm, index) && html`<${Command} text=${alarm.command} />`}</div></li>`)}</ul>`;
+    ${alarm.since && html` <span class="soft nb">(${t("since", { time: moment(alarm.since, now) })})</span>`}${alarm.output && html`<pre class="evidence" lang="en">${alarm.output}</pre>`}${alarm.consequences?.map((text) => html`<p class="soft" key=${text}>${noBreak(text)}</p>`)}${isNew(alarm, index) && html`<${Command} text=${alarm.command} />`}</div></li>`)}</ul>`;
 }
 
 /** Render the cluster's active alarms, and the next steps for them and for `hierarchy`, which may be undefined.

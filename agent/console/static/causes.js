@@ -30,8 +30,8 @@ export function capitalize(text, message) {
 }
 
 /** Return what is wrong and why, without a final full stop. */
-export function causeText({ effect, cause }) {
-  return capitalize(effect ? t("because", { effect: statementText(effect), cause: statementText(cause) }) : statementText(cause), effect ?? cause);
+export function causeText({ effect, cause, is_proved: isProved = true }) {
+  return capitalize(effect ? t(isProved ? "because" : "observed", { effect: statementText(effect), cause: statementText(cause) }) : statementText(cause), effect ?? cause);
 }
 
 /** Return the consequences of an entry as sentences. */

@@ -56,7 +56,7 @@ export const causeStartTime = (status, { explains }) => explains.problems.map((i
 /** Return the command that shows the details of an entry without advice, or undefined. */
 export const detailsCommand = (status, { advice, explains }) => (advice ? undefined : explains.problems.map((index) => problems(status)[index].command).find(Boolean));
 
-/** Return the active alarms as {tone, text, consequences, since, command}: the causes, the problems for which none accounts, and the hierarchies other than `shown` that need attention.
+/** Return the active alarms as {tone, text, consequences, output, since, command}: the causes, the problems for which none accounts, and the hierarchies other than `shown` that need attention.
  * The fault in the headline of `shown` is left out. So is an approval that is among `tasks`, which are shown with buttons. */
 export function alarms(status, shown, tasks) {
   const isTask = ({ id, values }) => id === "approval" && tasks.some(({ number }) => String(number) === values.number);
@@ -64,7 +64,7 @@ export function alarms(status, shown, tasks) {
   const hasCause = ({ name }) => causes(status).some(({ services }) => services.includes(name));
   return [
     ...causes(status).filter((entry) => entry !== leadingCause(status, shown) && !isTask(entry.cause))
-      .map((entry) => ({ tone: causeTone(status, entry), text: t("sentence", { text: causeText(entry) }), consequences: consequenceTexts(entry), since: causeStartTime(status, entry), command: detailsCommand(status, entry) })),
+      .map((entry) => ({ tone: causeTone(status, entry), text: t("sentence", { text: causeText(entry) }), consequences: consequenceTexts(entry), output: entry.output, since: causeStartTime(status, entry), command: detailsCommand(status, entry) })),
     ...status.hierarchies.filter((other) => other !== shown && needsAttention(other) && !hasCause(other))
       .map((other) => ({ tone: other.verdict.tone, text: t("sentence", { text: verdictTitle(other) }), command: sh`kage status ${other.name}` })),
     ...problems(status).filter((problem, index) => !isExplained(status, "problems", index) && !isTask(problem) && (!shown || problem !== headlineProblem(status, shown)))

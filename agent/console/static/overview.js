@@ -96,6 +96,7 @@ function Fault({ model, hierarchy, entry }) {
   const sentences = consequences(status, hierarchy, entry);
   return html`<div class="fault"><h1 id="headline" class=${text.length > LONG_HEADLINE ? "long" : ""}>${shape(TONE_SHAPES[causeTone(status, entry)])}${noBreak(text)}</h1>
     <${Remedy} model=${model} hierarchy=${hierarchy} entry=${entry} /><${CommandResult} model=${model} />
+    ${entry.output && html`<pre class="evidence" lang="en">${entry.output}</pre>`}
     <ul class="why">${sentences.map((sentence) => html`<li key=${sentence}>${noBreak(sentence)}</li>`)}${since && html`<li>${t("sentence", { text: capitalize(t("since", { time: moment(since, model.live.now()) })) })}</li>`}</ul></div>`;
 }
 

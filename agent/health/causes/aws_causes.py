@@ -31,7 +31,7 @@ class _AwsFaults:
 
     def __init__(self, symptoms: Symptoms) -> None:
         self._symptoms = symptoms
-        self._faults = dict[str, Fault]()
+        self._faults = dict[tuple[str, str], Fault]()
         self.failures = dict[str, list[AccessFailure]]()  # by node, newest first
         for view in symptoms.evidence.conditions:
             if failure := AccessFailure.from_view(view):
@@ -49,14 +49,17 @@ class _AwsFaults:
     def blame(self, failure: AccessFailure, nodes: Iterable[str]) -> Fault:
         """Return the fault of a failure's kind, after adding `nodes` to it."""
         kind = failure.kind
-        if kind not in self._faults:
-            self._faults[kind] = self._symptoms.add_fault(kind, finding(kind))
-        fault = self._faults[kind]
+        # Each policy that overrides the role's needs its own repair.
+        key = (kind, failure.reason if failure.is_overridden else "")
+        if key not in self._faults:
+            self._faults[key] = self._symptoms.add_fault(kind, finding(kind))
+        fault = self._faults[key]
         fault.nodes = sorted({*fault.nodes, *nodes})
         # The first call stands for all, because a removed policy denies dozens.
-        error = f"{failure.operation}: {failure.code}" if failure.operation else failure.code
+        reason = "" if kind == aws_access.FORBIDDEN else failure.reason  # That text names the policy.
+        error = ": ".join(filter(None, (failure.operation, failure.code, reason)))
         fault.cause = finding(kind, nodes=fault.nodes, code=fault.cause.values.get("code", error))
-        fault.advice = self._advise(kind, fault.nodes)
+        fault.advice = Advice(id="lift-policy") if failure.is_overridden else self._advise(kind, fault.nodes)
         return fault
 
     def _advise(self, kind: str, nodes: list[str]) -> Advice:

@@ -30,7 +30,9 @@ def cause_clause(entry: CauseEntry, language: str = "en") -> str:
     if entry.effect is None:
         return cause
     effect = statement_text(entry.effect, language)
-    return catalogue.fill(catalogue.page["because"], {"effect": effect, "cause": cause})
+    return catalogue.fill(
+        catalogue.page["because" if entry.is_proved else "observed"], {"effect": effect, "cause": cause}
+    )
 
 
 def cause_sentence(entry: CauseEntry, language: str = "en") -> str:

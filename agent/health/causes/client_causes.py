@@ -90,7 +90,7 @@ def explain_client_paths(symptoms: Symptoms) -> None:
         )
         is_needed = interrupts_service(view.resources, [failed.tag])
         key = str((view.owner, nodes, failed.why, is_needed))
-        if not answers_owner and (own := _explain_silence(symptoms, view, failed)):
+        if own := _explain_silence(symptoms, view, failed):
             key = view.name
             alike[key] = own
         elif key not in alike:
@@ -101,6 +101,7 @@ def explain_client_paths(symptoms: Symptoms) -> None:
             }
             advice = Advice(id="open-firewall" if answers_owner else "repair-client-path", values=values)
             alike[key] = symptoms.add_fault("client-path", cause, advice, [view.owner or ""])
+            alike[key].is_proved = False
         fault = alike[key]
         fault.tags.append(failed.tag)
         symptoms.claim_headline(fault, view, show=bool(fault.headlines))
@@ -128,6 +129,7 @@ def _explain_silence(symptoms: Symptoms, view: HierarchyView, path: ClientPathVi
         Advice(id="inspect-running", values={"node": owner, "label": label}),
     )
     fault = symptoms.add_fault("client-path", cause, advice, [owner])
+    fault.is_proved = False
     why = next(item.nodes[owner].why for item in view.resources if item.tag == path.tag)
     fault.add_consequence(describe_reason(Saying(id="told", values={"why": why})))
     explained = {tag for item in symptoms.faults if owner in item.nodes for tag in item.tags}

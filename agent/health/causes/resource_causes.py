@@ -107,12 +107,12 @@ def _list_findings(status: StatusReport, view: HierarchyView) -> list[Cause]:
     )
 
 
-def _rank(cause: Cause) -> tuple[int, bool]:
+def _rank(cause: Cause) -> tuple[int, bool, bool]:
     """Return the position of a finding. The reason of a failed start precedes the answer of a mere check."""
     if cause.id == causes.OBSERVED and cause.is_failed_start:
-        return causes.ORDER.index(causes.CHECK_ANSWER), False
+        return causes.ORDER.index(causes.CHECK_ANSWER), False, not cause.lines
     is_mere_check = cause.id == causes.CHECK_ANSWER and not (cause.is_failed_start or cause.is_waiting)
-    return cause.rank, is_mere_check
+    return cause.rank, is_mere_check, False
 
 
 def _observe_failures(view: HierarchyView) -> Iterator[Cause]:
@@ -204,8 +204,14 @@ def _add_fault(symptoms: Symptoms, group: Sequence[Cause], views: dict[str, Hier
     elif advice.id in _RETRIES and _is_being_recovered(view, alike):
         advice = replace(advice, id=f"{advice.id}-recovering")
     fault = symptoms.add_fault(lead.id, cause, advice, nodes)
+    fault.is_proved = lead.is_fact
+    fault.lines = next((found.lines for found in alike if found.lines), [])
+    if fault.lines == [lead.values.get("line")]:  # The sentence has all the evidence.
+        fault.lines = []
     if lead.is_fact:
         fault.add_consequence(_describe_evidence(lead, view, nodes))
+    for statement in _describe_observations(group, find_label(view, lead.tag)):
+        fault.add_consequence(statement)
     for found in group:
         node = found.nodes[0]
         claim_failure(symptoms, fault, views[found.hierarchy], tag=found.tag, node=node)
@@ -217,6 +223,17 @@ def _add_fault(symptoms: Symptoms, group: Sequence[Cause], views: dict[str, Hier
             fault.add_consequence(finding(id_, files=found.untried.files, node=node, command=command))
         _claim_readiness(symptoms, fault, views[found.hierarchy], node)
     _set_effect(symptoms, fault, lead, view)
+
+
+def _describe_observations(group: Sequence[Cause], label: str) -> Iterator[Statement]:
+    """Yield what the nodes have verified beside the evidence, with one statement for all that agree."""
+    for found in group:
+        for seen in found.observations:
+            nodes = sorted({other.nodes[0] for other in group if seen in other.observations})
+            values: Values = {**seen.values, "nodes": nodes}
+            if "why" in values:
+                values["why"] = omit_unit(str(values["why"]), label)
+            yield Statement(section="cause", id=seen.id, values=values, frame="cause-beside")
 
 
 def _describe_consequence(found: Cause, group: Sequence[Cause], views: dict[str, HierarchyView]) -> Statement:
@@ -274,6 +291,8 @@ def describe_diagnosis(cause: Cause, view: HierarchyView, nodes: list[str]) -> S
     values: Values = {**cause.values, "nodes": nodes, "label": label}
     for name in values.keys() & {"why", "line"}:
         values[name] = omit_unit(str(values[name]), label)
+    if cause.id == causes.LOG_LINE and frame == "cause-of":
+        return finding("failed-with-line", label=label, nodes=nodes, line=values["line"])
     if cause.id == causes.PORT_TAKEN and len(nodes) > 1:  # Each node has its own process.
         values.pop("pid", None)
         return Statement(section="cause", id="port-taken-several", values=values, frame=frame)
@@ -302,7 +321,7 @@ def _blames_settings(cause: Cause, nodes: list[str]) -> bool:
 def _describe_evidence(cause: Cause, view: HierarchyView, nodes: list[str]) -> Statement:
     """Name the resource that a verified fact affects, with what the resource itself has reported."""
     label = find_label(view, cause.tag)
-    if cause.evidence:
+    if cause.evidence and not cause.lines:
         return finding("reports", label=label, why=cause.evidence)
     return finding("affects", label=label, nodes=nodes)
 

@@ -57,6 +57,8 @@ class Fault:
         self.nodes = list(nodes)
         self.effect: Statement | None = None  # None selects the effect that follows from the symptoms.
         self.is_complete = False  # The cause says what is wrong, so it needs no effect.
+        self.is_proved = True  # False if the cause only states what has been observed.
+        self.lines: Sequence[str] = ()  # The evidence in the application's output.
         self.consequences = list[Statement]()
         self.headlines = list[HierarchyView]()
         self.reasons = dict[str, list[int]]()
@@ -162,6 +164,8 @@ class Symptoms:
                     cause=fault.cause,
                     consequences=fault.consequences,
                     advice=fault.advice,
+                    is_proved=fault.is_proved,
+                    output="\n".join(fault.lines),
                     explains=Explained(
                         problems=fault.problems,
                         warnings=warnings,

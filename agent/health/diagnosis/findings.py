@@ -1,9 +1,8 @@
 """Selects the cause of a resource's failure from the collected findings. There is no I/O.
 
 Invariants:
-- A fact is a cause only if it concerns the resource. A filesystem that the resource does not depend on, and a
-  port, need an error in the resource's own output that points to them.
-- A fact about a dependency yields to an error that names a different, specific reason.
+- A fact is the cause only if an error of the application, or the failure of the kit's own action, agrees with
+  it. An error that the application has outlived proves nothing. Any other fact is only an observation.
 - A connection that this host has aborted is never a cause, because a failover resets those of its address.
 - Secrets must be masked before the findings are passed in, because quotations are cut here.
 """
@@ -17,23 +16,24 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from agent.api.reports import causes
-from agent.api.reports.causes import Cause
-from agent.core.messages import shorten_reason
+from agent.api.reports.causes import Cause, Observation
+from agent.core.messages import MAX_REASON_LENGTH, shorten_reason
 from agent.core.text.output import join_output
 from agent.system.files.free_space import Space
 from agent.system.text import one_line
 from recovery_kits.linux.sockets import PortHolder
 from recovery_kits.sdk.log_lines import (
     MAX_GRADED_CHARS,
-    SPECIFIC_REASON,
+    Evidence,
     Grade,
-    find_decisive_line,
     find_grave_line,
+    select_evidence,
     strip_prefix,
 )
 
 FULL_BYTES = 1 << 20  # With less free space, a filesystem counts as full even if no error says so.
 MAX_PATHS = 4
+SAME_CHARS = 40  # A text that has this much of a line is taken to quote it.
 NO_SPACE = re.compile(
     r"(?i)no space left|disk (?:is )?full|\bENOSPC\b|\b(?:errno|errcode|error):? 28\b"
     r"|空き領域がありません"
@@ -54,7 +54,7 @@ _PATH = re.compile(r"(?<![\w./])/[\w.@+/-]+")
 # The parts of a message that differ between two attempts: a PID, and the request that a web server appends.
 _VOLATILE = re.compile(r"(?i) ?[(\[]pid[ :=]*\d+[)\]]|, client: .*")
 
-_Fact = tuple[str, dict[str, str]]  # The ID and the values of a cause.
+_Values = dict[str, str | list[str]]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -73,10 +73,11 @@ class Findings:
     """Everything that is known about one failure. It grows as the diagnosis proceeds."""
 
     detail: str  # The reason that the kit has given.
-    is_start: bool  # `lines` covers a start, rather than the last seconds of a run.
+    is_start: bool  # The output covers a start, rather than the last seconds of a run.
     has_failed: bool = True  # False for an inconclusive action, which needs a fact or a grave error.
     output: str = ""  # The output that explains `detail`.
-    lines: list[str] = field(default_factory=list)
+    lines: list[str] = field(default_factory=list)  # The output of the kit and its commands.
+    logs: list[list[str]] = field(default_factory=list)  # The lines of the journal and of each other log.
     answer: str = ""  # The failure of the latest health check.
     answer_output: str = ""  # The output of that check's command.
     responds: bool = False  # That failure is a response, so the application is running.
@@ -85,10 +86,19 @@ class Findings:
     out_of_memory: str = ""  # The unit or process that was killed for lack of memory.
     exit: str = ""  # The supervisor's statement about the application's abnormal end.
     is_killed: bool = False  # That end was a SIGKILL.
+    has_signal: bool = False  # That end was any signal.
     has_oom_kills: bool = False  # Since the start, the kernel has killed some process for lack of memory.
     names_oom_victims: bool = False  # The kernel's log says which processes those were.
     filesystems: list[Filesystem] = field(default_factory=list)
     port_holders: dict[int, PortHolder] = field(default_factory=dict)
+    own_ports: Sequence[int] = ()  # The ports on which the resource is known to serve.
+    broken_scripts: dict[str, str] = field(default_factory=dict)  # The problem of each script's #! line.
+    suspended: str = ""  # The name of a process of the resource that a signal has suspended.
+
+    @property
+    def all_lines(self) -> list[str]:
+        """Return the output of all sources."""
+        return [line for lines in (self.lines, *self.logs) for line in lines]
 
     @property
     def is_silent(self) -> bool:
@@ -97,7 +107,7 @@ class Findings:
 
     def search(self, error: re.Pattern[str]) -> list[str]:
         """Return the lines of the output and the kit's reason that contain `error`."""
-        return [text for text in (*self.lines, join_output(self.detail, self.output)) if error.search(text)]
+        return list(filter(error.search, (*self.all_lines, join_output(self.detail, self.output))))
 
     def list_named_paths(self) -> list[str]:
         """Return the first absolute paths in the errors about a full or read-only filesystem."""
@@ -108,7 +118,7 @@ class Findings:
 
     def list_contested_ports(self) -> list[int] | None:
         """Return the ports in and after the first error about an address in use, or None without one."""
-        texts = [*map(strip_prefix, self.lines), join_output(self.detail, self.output)]
+        texts = [*map(strip_prefix, self.all_lines), join_output(self.detail, self.output)]
         for index, text in enumerate(texts):
             if _IN_USE.search(text):
                 numbers = _PORT.findall(" ".join(texts[index : index + 2]))
@@ -118,29 +128,38 @@ class Findings:
 
 def select_cause(findings: Findings) -> Cause | None:
     """Return the most decisive cause, without its node and resource, or None if nothing has failed."""
-    cause = _select(findings)
+    evidence = _select_evidence(findings)
+    facts = list(_list_facts(findings, evidence))
+    proved = next((fact for fact, is_proved in facts if is_proved), None)
+    if (cause := _describe(findings, evidence, proved)) is None:
+        return None
     is_answer = findings.answer and (findings.responds or not findings.detail)
     reason = f"its health check of {findings.answer}" if is_answer else findings.exit or findings.detail
-    return cause and replace(cause, reason=_quote(reason))
+    # One filesystem can be known by several paths.
+    observations = [
+        fact for fact, _ in facts if fact != proved and not (cause.is_fact and fact.id == cause.id)
+    ]
+    if findings.has_signal and cause.id in (causes.LOG_LINE, causes.CHECK_ANSWER):
+        observations.append(Observation(id=causes.OBSERVED, values={"why": _quote(findings.exit)}))
+    return replace(
+        cause,
+        reason=_quote(reason),
+        lines=[_quote(line, MAX_GRADED_CHARS) for line in evidence.lines],
+        observations=[item for index, item in enumerate(observations) if item not in observations[:index]],
+    )
 
 
-def _select(findings: Findings) -> Cause | None:
-    line = _quote(_find_line(findings))
+def _describe(findings: Findings, evidence: Evidence, proved: Observation | None) -> Cause | None:
+    line = _quote(evidence.quote)
     answer = _quote(join_output(findings.answer, findings.answer_output))
-    facts = list(_list_shown_facts(findings))
-    if not (findings.is_killed or SPECIFIC_REASON.search(line)):
-        facts += _list_unusable_dependencies(findings)
-    if facts:
-        id_, values = facts[0]
-        return Cause(id=id_, values={**values}, evidence=line or answer)
+    if proved is not None:
+        return Cause(id=proved.id, values=proved.values, evidence=line or answer)
     if not findings.has_failed:
         is_explained = line and findings.is_silent
         return Cause(id=causes.LOG_LINE, values={"line": line}, evidence=answer) if is_explained else None
-    if account := _NO_ACCOUNT.search(line):
-        why = f"the {account[1]} that its unit names in {account[1].capitalize()}= does not exist"
-        return Cause(id=causes.OBSERVED, values={"why": why}, evidence=line)
-    # A running application also logs errors about its clients' requests.
-    if line and not (findings.responds and not _find_line(findings, Grade.DECISIVE)):
+    # A running application also logs errors about its clients' requests, and a signal allows no last words.
+    is_doubtful = findings.responds or findings.has_signal
+    if line and (evidence.grade >= Grade.EXCEPTION or not is_doubtful):
         return Cause(id=causes.LOG_LINE, values={"line": line}, evidence=answer)
     if findings.is_killed and findings.has_oom_kills and not findings.names_oom_victims:
         # The counter covers the whole host, so it does not prove that the application was the victim.
@@ -151,7 +170,8 @@ def _select(findings: Findings) -> Cause | None:
         return Cause(
             id=causes.CHECK_ANSWER, values={"answer": _quote(findings.answer)}, evidence=line, output=output
         )
-    output = "" if findings.exit else _quote(findings.output)
+    is_shown = any(" ".join(text.split())[:SAME_CHARS] in _quote(findings.output) for text in evidence.lines)
+    output = "" if is_shown or (findings.exit and evidence.lines) else _quote(findings.output)
     return Cause(id=causes.OBSERVED, values={"why": _quote(findings.exit or findings.detail)}, output=output)
 
 
@@ -175,45 +195,66 @@ def _may_explain_hang(line: str) -> bool:
     return ", client: " not in line or ", upstream: " in line or bool(find_grave_line([line]))
 
 
-def _find_line(findings: Findings, minimum: Grade = Grade.COMPLAINT) -> str:
+def _select_evidence(findings: Findings) -> Evidence:
     if findings.is_killed and not findings.is_start:  # The application had no opportunity to comment.
-        return ""
-    lines = drop_aborted_connections(findings.lines)
-    if findings.is_silent and not findings.has_failed:  # The application may only be slow.
-        return find_grave_line(lines)
-    if findings.responds and minimum is Grade.DECISIVE:
-        lines = [line for line in lines if ", client: " not in line]
+        return Evidence()
+    sources = [drop_aborted_connections(lines) for lines in (findings.lines, *findings.logs)]
+    if not findings.has_failed:  # The application may only be slow.
+        line = next(filter(None, map(find_grave_line, sources)), "")
+        return Evidence((line,), line, Grade.FATAL, (line,)) if line else Evidence()
     if findings.hangs:
-        lines = list(filter(_may_explain_hang, lines))
-    return find_decisive_line(lines, is_start=findings.is_start, minimum=minimum)
+        sources = [list(filter(_may_explain_hang, lines)) for lines in sources]
+    is_running = findings.responds or findings.hangs or bool(findings.suspended)
+    return select_evidence(*sources, is_start=findings.is_start, has_ended=not is_running)
 
 
-def _list_shown_facts(findings: Findings) -> Iterator[_Fact]:
-    """Yield the verified facts to which the application's output, its supervisor or its check points."""
-    ordered = sorted(findings.filesystems, key=_rank_filesystem)
-    for filesystem in ordered if findings.search(NO_SPACE) else ():
-        if shortage := _find_shortage(
-            filesystem, is_reported=filesystem.is_named or filesystem.is_dependency
-        ):
-            yield shortage, {"path": filesystem.path}
-    for filesystem in ordered if findings.search(READ_ONLY) else ():
-        if filesystem.is_read_only and (filesystem.is_named or filesystem.is_dependency):
-            yield causes.READ_ONLY, {"path": filesystem.path}
+def _list_facts(findings: Findings, evidence: Evidence) -> Iterator[tuple[Observation, bool]]:
+    """Yield each verified fact, most decisive first, and whether it is proved to be the cause."""
+    own = join_output(findings.detail, "" if evidence.lines and findings.has_failed else findings.output)
+    errors = "\n".join((*evidence.final_errors, own))
+    yield from _list_filesystem_facts(findings, errors)
     if findings.out_of_memory:
-        yield causes.OUT_OF_MEMORY, {"unit": findings.out_of_memory}
+        yield Observation(id=causes.OUT_OF_MEMORY, values={"unit": findings.out_of_memory}), True
     for port, holder in findings.port_holders.items():
-        yield causes.PORT_TAKEN, {"port": str(port), "program": holder.program, "pid": str(holder.pid)}
+        values: _Values = {"port": str(port), "program": holder.program, "pid": str(holder.pid)}
+        is_agreed = bool(_IN_USE.search(errors)) or str(port) in _PORT.findall(errors)
+        yield Observation(id=causes.PORT_TAKEN, values=values), is_agreed or port in findings.own_ports
     if findings.expired_target:
-        yield causes.CERTIFICATE_EXPIRED, {"target": findings.expired_target}
+        yield Observation(id=causes.CERTIFICATE_EXPIRED, values={"target": findings.expired_target}), True
+    yield from _list_hidden_facts(findings, evidence)
 
 
-def _list_unusable_dependencies(findings: Findings) -> Iterator[_Fact]:
-    """Yield the dependencies to which the application cannot write, and on which it may be unable to log."""
-    for filesystem in findings.filesystems:
-        if filesystem.is_dependency and filesystem.is_read_only:
-            yield causes.READ_ONLY, {"path": filesystem.path}
-        elif filesystem.is_dependency and (shortage := _find_shortage(filesystem, is_reported=False)):
-            yield shortage, {"path": filesystem.path}
+def _list_filesystem_facts(findings: Findings, errors: str) -> Iterator[tuple[Observation, bool]]:
+    """Yield each filesystem that refuses writes, and whether one of the `errors` agrees with that."""
+    is_reported = bool(findings.search(NO_SPACE))
+    filesystems = sorted(findings.filesystems, key=_rank_filesystem)
+    named = {item.path for item in filesystems if item.is_named and _find_shortage(item, is_reported=True)}
+    for filesystem in filesystems:
+        values: _Values = {"path": filesystem.path}
+        is_used = filesystem.is_named or filesystem.is_dependency
+        if filesystem.is_read_only and is_used:
+            yield Observation(id=causes.READ_ONLY, values=values), bool(READ_ONLY.search(errors))
+        elif (is_used or is_reported) and (
+            shortage := _find_shortage(filesystem, is_reported=is_reported and is_used)
+        ):
+            is_meant = not named or filesystem.path in named
+            yield Observation(id=shortage, values=values), is_meant and bool(NO_SPACE.search(errors))
+
+
+def _list_hidden_facts(findings: Findings, evidence: Evidence) -> Iterator[tuple[Observation, bool]]:
+    """Yield the facts that the system reports with a misleading error or none, as `_list_facts` does."""
+    if account := _NO_ACCOUNT.search("\n".join(evidence.lines)):
+        why = f"the {account[1]} that its unit names in {account[1].capitalize()}= does not exist"
+        yield Observation(id=causes.OBSERVED, values={"why": why}), True
+    for script, problem in findings.broken_scripts.items():
+        is_agreed = script in "\n".join(evidence.lines) or script in findings.detail
+        yield Observation(id=causes.OBSERVED, values={"why": _quote(problem)}), is_agreed
+    if findings.suspended and findings.has_failed:
+        why = f"its process {findings.suspended} is suspended, as by SIGSTOP"
+        yield (
+            Observation(id=causes.OBSERVED, values={"why": why}),
+            not findings.responds and not findings.exit,
+        )
 
 
 def _rank_filesystem(filesystem: Filesystem) -> tuple[bool, bool]:
@@ -237,6 +278,6 @@ def _find_shortage(filesystem: Filesystem, *, is_reported: bool) -> str:
     return causes.NO_INODES if is_reported and space.is_low_on_inodes() else ""
 
 
-def _quote(text: str) -> str:
+def _quote(text: str, max_length: int = MAX_REASON_LENGTH) -> str:
     stable = _VOLATILE.sub("", text[: 4 * MAX_GRADED_CHARS])
-    return shorten_reason(" ".join(one_line(stable).split()))
+    return shorten_reason(" ".join(one_line(stable).split()), max_length)

@@ -1,7 +1,7 @@
 """Collects the findings about one failure from the logs, the filesystems and the sockets of this host.
 
 Invariants:
-- An investigation only reads, and has two rounds of concurrent steps, each with a timeout.
+- An investigation only reads, and has three rounds of concurrent steps, each with a timeout.
 - A source that fails or hangs hides no other one.
 - Every text is masked as soon as it has been read.
 """
@@ -10,9 +10,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import re
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -35,15 +37,27 @@ from agent.system.processes import procfs
 from recovery_kits.contract import CommandFailed, Storage
 from recovery_kits.filesystem.kit import PROBE_FILE
 from recovery_kits.filesystem.mounts import Mount, top_mount
+from recovery_kits.linux.journal import (
+    STORAGE_DELAY_S,
+    Period,
+    Run,
+    read_entries,
+    read_units,
+    summarize_entries,
+)
+from recovery_kits.linux.script_checks import interpreter_findings
 from recovery_kits.linux.sockets import PortHolder, tcp_listeners
-from recovery_kits.sdk.log_lines import MAX_LINES, find_decisive_line, make_plain, strip_prefix
+from recovery_kits.sdk.log_lines import is_stack_frame, make_plain, select_evidence
 from recovery_kits.sdk.output import read_output
 from recovery_kits.sdk.traces import Traces
 
 STEP_TIMEOUT_S = 3.0
-JOURNAL_DELAY_S = 0.2  # The journal needs this long to store the last output of a process.
+JOURNAL_DELAY_S = STORAGE_DELAY_S
 LATE_JOURNAL_DELAY_S = 3 * JOURNAL_DELAY_S
 MAX_LINE_CHARS = 2_000
+MAX_MASKED_LINES = 200  # For each source. The masking runs on the event loop.
+MAX_SOURCE_BYTES = 64 << 10
+UNPRIVILEGED_USER = "nobody"
 # The application's own credentials are not in the configuration, but an error may quote them.
 _CREDENTIAL = re.compile(
     r"(://[^\s:/@]*:)[^\s/]+(?=@)"
@@ -59,7 +73,7 @@ class Subject:
     """The resource under investigation, and the period in which its failure arose."""
 
     tag: Tag
-    period: logs.Period
+    period: Period
     traces: Traces
     dependencies: Collection[Tag]  # They include the resource itself.
     storages: Mapping[Tag, Storage]  # The protected filesystems of all hierarchies.
@@ -74,7 +88,7 @@ class Investigator:
 
     def __init__(
         self,
-        run: logs.Run,
+        run: Run,
         gauge: Gauge,
         redact: Callable[[str], str],
         cluster: ClusterView,
@@ -84,6 +98,7 @@ class Investigator:
         self._redact = redact
         self._cluster = cluster
         self._sockets = BlockingRunner("the table of sockets", timeout_s=STEP_TIMEOUT_S)
+        self._files = BlockingRunner("the scripts and processes of a resource", timeout_s=STEP_TIMEOUT_S)
 
     async def complete(self, subject: Subject, findings: Findings) -> None:
         """Add to `findings` what this host shows about the subject."""
@@ -94,60 +109,95 @@ class Investigator:
         steps = [self._measure_dependencies(subject, findings)]
         if findings.has_failed:
             steps += [self._read_logs(subject, findings), self._read_kernel_log(subject, findings)]
+            steps.append(self._find_suspended(subject, findings))
         elif findings.is_silent and not findings.expired_target:
             steps.append(self._read_logs(subject, findings))
         await _run_steps(subject, steps)
+        if findings.has_failed:
+            await _run_steps(subject, [self._follow_sources(subject, findings)])
         await _run_steps(
             subject, [self._measure_named(subject, findings), self._find_holders(subject, findings)]
         )
 
     async def read_last_message(self, tag: Tag, traces: Traces, since: float) -> str:
         """Return the error that an application has logged since a time, or else its last line, or ""."""
-        period = logs.Period(since, time.time())
+        period = Period(since, time.time())
         subject = Subject(tag=tag, period=period, traces=traces, dependencies=(), storages={})
         findings = Findings(detail="", is_start=False)
         await _run_steps(subject, [self._read_logs(subject, findings)])
-        lines = [line for line in drop_aborted_connections(findings.lines) if line.strip()]
-        return shorten_reason(find_decisive_line(lines) or strip_prefix("".join(lines[-1:])))
+        evidence = select_evidence(drop_aborted_connections(findings.all_lines))
+        return shorten_reason(evidence.quote or "".join(evidence.lines[-1:]))
 
     async def _read_logs(self, subject: Subject, findings: Findings) -> None:
         traces = subject.traces
-        locations = [*traces.files, *logs.list_log_locations(traces.units)]
         if traces.command:  # The recovery of a container deletes its log, so this does not wait.
             argv = (*traces.command, f"{subject.period.since:.3f}")
             output = await read_output(self._run, "sh", "-c", 'exec "$@" 2>&1', "sh", *argv, env={})
-            self._add_lines(findings, output.split("\n"))
-        if locations:
-            await asyncio.sleep(JOURNAL_DELAY_S)
-            files = self._read_files(subject, findings, locations)
-            await _run_steps(subject, [self._read_journal(subject, findings), files])
+            findings.logs.append(self._mask(output.split("\n")))
+        # Each source has a fixed place, so that the result does not depend on which is read first.
+        journal, own, usual = list[str](), list[str](), list[str]()
+        findings.logs += [journal, own, usual]
+        locations = logs.list_log_locations(traces.units)
+        steps = [
+            self._read_journal(subject, findings, journal),
+            # The kit's files may be on a filesystem that a failover unmounts, so this does not wait either.
+            self._read_files(own, traces.files, subject.period, user=traces.user),
+            self._read_files(usual, locations, subject.period, units=traces.units, delay_s=JOURNAL_DELAY_S),
+        ]
+        await _run_steps(subject, steps)
 
-    async def _read_journal(self, subject: Subject, findings: Findings) -> None:
+    async def _read_journal(self, subject: Subject, findings: Findings, lines: list[str]) -> None:
         traces = subject.traces
         if not traces.units:
             return
         if traces.killed:
             findings.exit = f"the main process of {traces.killed} was killed by SIGKILL"
-            findings.is_killed = True
-        units = [f"--unit={unit}" for unit in traces.units]
-        journal = await logs.read_journal(self._run, units, _extend(subject.period))
+            findings.is_killed = findings.has_signal = True
+        await asyncio.sleep(JOURNAL_DELAY_S)
+        journal = await read_units(self._run, traces.units, _extend(subject.period))
         if not journal.lines and findings.is_start:  # On a busy host, the journal lags behind.
             await asyncio.sleep(LATE_JOURNAL_DELAY_S)
-            journal = await logs.read_journal(self._run, units, _extend(subject.period))
+            journal = await read_units(self._run, traces.units, _extend(subject.period))
         findings.out_of_memory = journal.out_of_memory or findings.out_of_memory
         if journal.exit and not findings.is_killed:
             findings.exit = self._redact(journal.exit)
             findings.is_killed = journal.is_killed
+            findings.has_signal = journal.has_signal
         if not journal.lines and traces.exited_pids and not findings.is_killed:
             # The journal cannot determine the unit of an unprivileged process that has exited at once.
             processes = [f"_PID={pid}" for pid in traces.exited_pids]
-            journal = await logs.read_journal(self._run, processes, _extend(subject.period))
-        findings.lines[:0] = self._mask(journal.lines)
+            journal = summarize_entries(await read_entries(self._run, processes, _extend(subject.period)))
+        lines += self._mask(journal.lines)
 
-    async def _read_files(self, subject: Subject, findings: Findings, locations: Sequence[Path]) -> None:
-        traces = subject.traces
-        lines = await logs.read_files(self._run, locations, subject.period, traces.units, user=traces.user)
-        self._add_lines(findings, lines)
+    async def _read_files(
+        self,
+        lines: list[str],
+        locations: Sequence[Path],
+        period: Period,
+        *,
+        units: Sequence[str] = (),
+        user: str = "",
+        delay_s: float = 0.0,
+    ) -> None:
+        if locations:
+            await asyncio.sleep(delay_s)
+            lines += self._mask(await logs.read_files(self._run, locations, period, units, user=user))
+
+    async def _follow_sources(self, subject: Subject, findings: Findings) -> None:
+        """Verify the scripts that start the application, and read the logs that they or its start name."""
+        texts = findings.all_lines if findings.is_start else []
+        if sources := subject.traces.sources:
+            found, findings.broken_scripts = await self._files.run(partial(inspect_sources, sources))
+            texts += found
+        named = list[str]()
+        findings.logs.append(named)
+        # An application can name any path, so only a file that every user may read is opened.
+        user = UNPRIVILEGED_USER if os.geteuid() == 0 else ""
+        await self._read_files(named, logs.find_log_paths(texts), subject.period, user=user)
+
+    async def _find_suspended(self, subject: Subject, findings: Findings) -> None:
+        if subject.pids:
+            findings.suspended = await self._files.run(partial(find_suspended, subject.pids))
 
     async def _read_kernel_log(self, subject: Subject, findings: Findings) -> None:
         if cgroups := subject.traces.units or tuple(filter(None, [subject.cgroup])):
@@ -157,12 +207,9 @@ class Investigator:
             findings.out_of_memory = findings.out_of_memory or next(own, "")
             findings.names_oom_victims = bool(kills)
 
-    def _add_lines(self, findings: Findings, lines: Sequence[str]) -> None:
-        findings.lines += self._mask(lines)
-
     def _mask(self, lines: Sequence[str]) -> list[str]:
-        # Each source has half of the lines that are graded, so that neither displaces the other.
-        plain = (self._redact(make_plain(self._redact(line))) for line in lines[-MAX_LINES // 2 :])
+        kept = [line for line in lines if not is_stack_frame(line)][-MAX_MASKED_LINES:]
+        plain = (self._redact(make_plain(self._redact(line))) for line in kept)
         return [_CREDENTIAL.sub(rf"\1\2{HIDDEN}", line)[:MAX_LINE_CHARS] for line in plain]
 
     async def _measure_dependencies(self, subject: Subject, findings: Findings) -> None:
@@ -224,8 +271,34 @@ class Investigator:
 
     async def _find_holders(self, subject: Subject, findings: Findings) -> None:
         if (ports := findings.list_contested_ports()) is not None:
+            findings.own_ports = subject.ports
             search = partial(find_foreign_holders, ports or subject.ports, subject)
             findings.port_holders = await self._sockets.run(search)
+
+
+def inspect_sources(paths: Sequence[Path]) -> tuple[list[str], dict[str, str]]:
+    """Return the texts of unit files and scripts, and the problem of each unusable one. This blocks."""
+    texts = list[str]()
+    problems = dict[str, str]()
+    for path in filter(Path.is_file, paths):
+        with suppress(OSError), path.open("rb") as file:
+            content = file.read(MAX_SOURCE_BYTES)
+            if b"\0" not in content:
+                texts.append(content.decode(errors="replace"))
+                # A unit file may be executable by mistake.
+                is_program = os.access(path, os.X_OK) and not re.search(rb"(?m)^\[[A-Z]\w+\]\s*$", content)
+                for finding in interpreter_findings(path) if is_program else ():
+                    problems[str(path)] = finding.problem
+    return texts, problems
+
+
+def find_suspended(pids: Collection[int]) -> str:
+    """Return the name of the first of `pids` that a signal has suspended, or "". This blocks."""
+    for pid in sorted(pids):
+        with suppress(*procfs.EXITED):
+            if (stat := procfs.read_stat(pid)).state == "T":
+                return stat.name
+    return ""
 
 
 def find_foreign_holders(ports: Sequence[int], subject: Subject) -> dict[int, PortHolder]:
@@ -267,7 +340,7 @@ async def _run_steps(subject: Subject, steps: Iterable[Awaitable[None]]) -> None
     await asyncio.gather(*map(run_step, steps))
 
 
-def _extend(period: logs.Period) -> logs.Period:
+def _extend(period: Period) -> Period:
     """Extend a period to the present, because the journal dates an entry when it receives it."""
     return period._replace(until=max(period.until, time.time()))
 

@@ -1,4 +1,4 @@
-"""Reads what the journal and an application's log files hold about a period of time.
+"""Reads what the kernel's log and an application's log files hold about a period of time.
 
 Invariants:
 - Only child processes open the files, so a hung disk blocks no thread, and a cancellation ends the access.
@@ -11,33 +11,23 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable, Collection, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-import msgspec
-
-from agent.decoding import decode_json
 from recovery_kits.contract import CommandFailed
+from recovery_kits.linux.journal import Period, Run, read_entries
 from recovery_kits.linux.users import as_user
 from recovery_kits.sdk.log_lines import MAX_LINES
 from recovery_kits.sdk.output import read_output
 
-Run = Callable[..., Awaitable[str]]
-
 LOG_ROOT = Path("/var/log")
 MAX_FILES = 3
+MAX_NAMED = 10
 MAX_LISTED = 200  # Only this many of the newest files in the log directories are considered.
 TAIL_BYTES = 64 << 10
-# The MESSAGE_ID with which systemd reports that the kernel has killed a unit's process for lack of memory.
-_OOM_KILL_ID = "fe6faa94e7774663a0da52717891d8ef"
-_SPAWN_FAILED_ID = "641257651c1b4ec9a8624d7a40a9e1e7"  # systemd could not execute a unit's command.
-_FIELDS = "MESSAGE,MESSAGE_ID,PRIORITY,ERRNO,UNIT,UNIT_RESULT,COMMAND,EXIT_CODE,EXIT_STATUS"
-_NORMAL_ENDINGS = (("exited", "0"), ("exited", "143"), ("killed", "2"), ("killed", "15"))
 _KERNEL_OOM = re.compile(r"task_memcg=(?P<cgroup>[^,]+),task=(?P<task>.*?),pid=(?P<pid>\d+)")
-_ENDING = re.compile(r"(Main|Control) process exited, code=(exited|killed|dumped), status=(\d+)/(\w+)")
-_FIRST_OWN_STATUS = 200  # systemd's names for lower exit statuses, such as FAILURE, are only guesses.
+_LOG_PATH = re.compile(r"(?<![\w./$}])/[\w.@+/-]+\.(?:log|out|err)\b")
 _TIME_OF_DAY = re.compile(r"(?<!\d)(\d\d?):(\d\d):(\d\d)(?![\d:])")
 _NOT_ERROR_LOG = re.compile(r"access|slow|audit|\.(?:\d+|gz|xz|zst)$")
 # Runs dd on the file $2 in the directory $1, unless a replaced directory gives it another inode than $3.
@@ -47,24 +37,6 @@ _READ_SCRIPT = (
 _DAY_S = 86_400
 _ZONE_STEP_S = 900  # Every time zone's offset is a multiple of this.
 _WRITE_DELAY_S = 2  # The tolerated difference between a line's timestamp and the time of its write.
-
-
-class Period(NamedTuple):
-    """An interval of Unix time."""
-
-    since: float
-    until: float
-
-
-class Journal(NamedTuple):
-    """The journal's entries about some units."""
-
-    lines: list[
-        str
-    ]  # The output of the units' processes, and the errors with which systemd has started them.
-    out_of_memory: str = ""  # The unit that was killed for lack of memory.
-    exit: str = ""  # The last statement of systemd about a process that has ended abnormally.
-    is_killed: bool = False  # That process has received SIGKILL. `lines` begins afterwards.
 
 
 class KernelKill(NamedTuple):
@@ -79,64 +51,10 @@ class KernelKill(NamedTuple):
         return self.pid in pids or any(f"/{cgroup}/" in f"{self.cgroup}/" for cgroup in cgroups)
 
 
-async def read_journal(run: Run, selection: Sequence[str], period: Period) -> Journal:
-    """Return the entries that the arguments `selection` match. May raise CommandFailed or OSError."""
-    options = ("--output=json", f"--output-fields={_FIELDS}")
-    return parse_journal(await _run_journalctl(run, period, *options, *selection))
-
-
-def parse_journal(output: str) -> Journal:
-    """Parse the output of `journalctl --output=json`, and skip the entries that are damaged."""
-    journal = Journal([])
-    for row in output.split("\n"):
-        try:
-            entry = decode_json(row.encode(errors="replace"), type=dict[str, Any])
-        except msgspec.MsgspecError:
-            continue
-        text = _decode_field(entry.get("MESSAGE"))
-        unit = entry.get("UNIT")  # Only systemd's own entries have this field.
-        if text is None:
-            continue
-        ending = (entry.get("EXIT_CODE"), entry.get("EXIT_STATUS"))
-        if not isinstance(unit, str):
-            journal.lines.extend(text.split("\n"))
-        elif entry.get("MESSAGE_ID") == _SPAWN_FAILED_ID or (
-            "ERRNO" in entry and entry.get("PRIORITY") == "3"
-        ):
-            journal.lines.append(text)
-        elif entry.get("MESSAGE_ID") == _OOM_KILL_ID or entry.get("UNIT_RESULT") == "oom-kill":
-            journal = journal._replace(out_of_memory=unit)
-        elif ending == ("killed", "9"):
-            journal = journal._replace(lines=[], exit=_describe_ending(unit, text), is_killed=True)
-        elif ending[0] and ending not in _NORMAL_ENDINGS and entry.get("COMMAND") != "ExecStop":
-            journal = journal._replace(exit=_describe_ending(unit, text), is_killed=False)
-    return journal
-
-
-def _decode_field(value: object) -> str | None:
-    """Return the text of a field. The journal lists the bytes of one that has colours or is not UTF-8."""
-    if isinstance(value, list):
-        with suppress(TypeError, ValueError):
-            return bytes(value).decode(errors="replace")
-    return value if isinstance(value, str) else None
-
-
-def _describe_ending(unit: str, text: str) -> str:
-    """Return systemd's report about the end of a process as a sentence, or unchanged if it is unknown."""
-    if (found := _ENDING.search(text)) is None:
-        return text
-    role, code, status, name = found.groups()
-    process = f"the {role.lower()} process of {unit}"
-    if code != "exited":
-        return f"{process} was killed by SIG{name}"
-    return f"{process} exited with status {status}" + (
-        f" ({name})" if int(status) >= _FIRST_OWN_STATUS else ""
-    )
-
-
 async def list_kernel_kills(run: Run, period: Period) -> list[KernelKill]:
     """Return the kills for lack of memory in the kernel's log. May raise CommandFailed or OSError."""
-    kills = _KERNEL_OOM.finditer(await _run_journalctl(run, period, "--dmesg", "--output=cat"))
+    entries = await read_entries(run, ["--dmesg"], period)
+    kills = filter(None, (_KERNEL_OOM.search(entry.get("MESSAGE", "")) for entry in entries))
     return [KernelKill(kill["task"], int(kill["pid"]), kill["cgroup"]) for kill in kills]
 
 
@@ -145,6 +63,12 @@ def list_log_locations(units: Sequence[str]) -> list[Path]:
     stems = [unit.rpartition(".")[0].partition("@")[0] for unit in units]
     names = dict.fromkeys(name for stem in stems for name in (stem, stem.removesuffix("-server")) if name)
     return [LOG_ROOT / f"{name}{suffix}" for name in names for suffix in ("", ".log")]
+
+
+def find_log_paths(texts: Iterable[str]) -> list[Path]:
+    """Return the first absolute paths of log files that a script, a unit file or some output names."""
+    paths = dict.fromkeys(Path(path) for text in texts for path in _LOG_PATH.findall(text))
+    return list(paths)[:MAX_NAMED]
 
 
 async def read_files(
@@ -218,8 +142,3 @@ def select_period(lines: Sequence[str], modified: float, period: Period) -> list
 def _read_time_of_day(line: str) -> int | None:
     found = _TIME_OF_DAY.search(line[:60])
     return None if found is None else int(found[1]) * 3_600 + int(found[2]) * 60 + int(found[3])
-
-
-async def _run_journalctl(run: Run, period: Period, *options: str) -> str:
-    limits = (f"--since=@{period.since:.3f}", f"--until=@{period.until:.3f}", f"--lines={MAX_LINES}")
-    return await read_output(run, "journalctl", "--quiet", "--no-pager", *limits, *options, env={})

@@ -13,23 +13,26 @@ from __future__ import annotations
 
 import asyncio
 import math
+import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from msgspec.structs import replace
 
 from agent.api.reports import causes
 from agent.api.reports.causes import Cause
+from agent.core.effects import Kind, Severity
 from agent.core.enums import Action, Outcome
 from agent.core.ids import Tag
+from agent.core.text.output import quote_output
+from agent.core.text.phrases import message
 from agent.executor.activity import ActionResult, ActivityLog
 from agent.executor.checks.health_checks import HealthMonitor
 from agent.executor.checks.probe import Symptom
 from agent.health.diagnosis.findings import NO_SPACE, Findings, select_cause
 from agent.health.diagnosis.investigation import JOURNAL_DELAY_S, Investigator, Subject
-from agent.health.diagnosis.logs import Period
 from agent.health.diagnosis.sharing import SharedCauses
 from agent.process.resource_cgroup import ResourceGroup
 from agent.readiness.follow.untried import UntriedSets
@@ -37,6 +40,7 @@ from agent.runtime.context import ServiceContext
 from agent.runtime.view import LocalResource
 from agent.system.processes import procfs
 from recovery_kits.contract import Kit, ProvidesStorage, ServesClients
+from recovery_kits.linux.journal import Period
 from recovery_kits.sdk.traces import LeavesTraces, Traces
 
 POLL_INTERVAL_S = 1.0
@@ -46,6 +50,7 @@ WAIT_GRACE_S = 5.0  # A start that has waited this long for its health check get
 ERROR_GRACE_S = 3.0  # The same for a recovery whose application responds with errors. A page waits for it.
 REPEAT_INTERVAL_S = 15.0  # The pause between the diagnoses of a waiting start, or of repeated checks.
 LINGER_S = 5.0
+MAX_EVENTS = 3  # For one episode, whose retries may each have other output.
 MAX_CONCURRENT = 2  # The further diagnoses wait, so that many failures do not load the host.
 
 _STARTS = (Action.RESTORE.value, Action.RECOVER.value)
@@ -64,6 +69,7 @@ class _Episode:
     unexplained_time: float = math.inf  # The time of a failed check for which `cause` gives no reason.
     has_reason: bool = False  # `cause` says more than that the application has ended, or does not respond.
     failed_start: float | None = None  # The time at which the latest start that has failed began.
+    logged: set[str] = field(default_factory=set)  # The evidence that events have, without its numbers.
 
 
 class DiagnosisMonitor:
@@ -213,8 +219,9 @@ class DiagnosisMonitor:
         cause = await asyncio.to_thread(select_cause, findings)  # A long log takes a while to grade.
         untried = await self._untried.find(resource.hierarchy) if reads_settings else None
         known = episode.cause
-        has_reason = _gives_reason(cause, findings)
-        if result is not None and result.action in _STARTS and result.outcome in _FAILURES:
+        is_failed_start = result is not None and result.action in _STARTS and result.outcome in _FAILURES
+        has_reason = _gives_reason(cause, findings) or bool(is_failed_start and cause and cause.lines)
+        if is_failed_start:
             episode.failed_start = started
             if not episode.has_reason:  # The reason of a failed start outranks a check without a response.
                 previous = None
@@ -239,10 +246,21 @@ class DiagnosisMonitor:
             is_failed_start=episode.failed_start is not None,
             untried=untried,
         )
+        if result is not None:
+            self._log_evidence(episode, tag)
         episode.unexplained_time = math.inf
         if result is not None and result.action not in _STARTS and not _gives_reason(cause, findings):
             episode.unexplained_time = result.time
         self._activity.needs_attention.set()
+
+    def _log_evidence(self, episode: _Episode, tag: Tag) -> None:
+        """Emit an event with the evidence, which the status drops when the fault is over."""
+        lines = causes.LINE_SEPARATOR.join(episode.cause.lines if episode.cause else ())
+        key = re.sub(r"\d+", "", lines)
+        if lines and key not in episode.logged and len(episode.logged) < MAX_EVENTS:
+            episode.logged.add(key)
+            text = message("failure-evidence", tag=tag, lines=quote_output(lines))
+            self._context.emit(Kind.FAILURE_EVIDENCE, Severity.INFO, text)
 
     def _find_period(self, resource: LocalResource, episode: _Episode, result: ActionResult | None) -> Period:
         """Return the time from the latest start, or from shortly before the failure of a running resource."""
@@ -268,6 +286,7 @@ class DiagnosisMonitor:
         kit = kits[tag]
         group = kit.tools.group
         is_application = _is_application(kit, resource)
+        is_start = result is not None and result.action in _STARTS
         ports = [kit.detected_port()] if isinstance(kit, ServesClients) else []
         if (monitor := self._monitor_of(tag)) is not None and not monitor.probe.settings.command:
             ports.append(monitor.probe.settings.endpoint.port)
@@ -279,7 +298,7 @@ class DiagnosisMonitor:
             storages={
                 name: other.storage() for name, other in kits.items() if isinstance(other, ProvidesStorage)
             },
-            command_output=self._activity.command_outputs.get(tag, "") if result and is_application else "",
+            command_output=self._activity.command_outputs.get(tag, "") if is_start and is_application else "",
             cgroup=group.name if isinstance(group, ResourceGroup) else "",
             pids=tuple(kit.processes()),
             ports=list(filter(None, ports)),
@@ -289,7 +308,7 @@ class DiagnosisMonitor:
         """Return the findings that need no I/O."""
         since = subject.period.since
         findings = Findings(
-            detail=result.why if result else "",
+            detail=_describe_result(result) if result else "",
             output=result.output if result else "",
             is_start=result is None
             or result.action in _STARTS
@@ -302,7 +321,10 @@ class DiagnosisMonitor:
             findings.has_oom_kills = procfs.count_oom_kills() > before
         # The output of systemctl only refers to the journal.
         if not subject.traces.units and _is_application(self._kits()[subject.tag], resource):
-            findings.lines = [line.text for line in self._activity.output(subject.tag) if line.time >= since]
+            # The reason quotes what a check has printed, which is only a symptom.
+            symptom = findings.output if result is not None and result.action not in _STARTS else ""
+            recent = (line.text for line in self._activity.output(subject.tag) if line.time >= since)
+            findings.lines = [text for text in recent if text.strip() not in symptom]
         monitor = self._monitor_of(subject.tag)
         if monitor is not None and (problem := monitor.probe.last_problem) and problem.time >= since:
             target = self._redact(monitor.probe.settings.target)
@@ -316,6 +338,12 @@ class DiagnosisMonitor:
                 findings.hangs = monitor.probe.symptom is Symptom.HUNG
             findings.responds = problem.is_response
         return findings
+
+
+def _describe_result(result: ActionResult) -> str:
+    """Return the reason of a result. That of a check's timeout does not say what has timed out."""
+    is_unanswered = (result.action, result.outcome) == (Action.CHECK.value, Outcome.TIMED_OUT.value)
+    return f"it does not respond to its check ({result.why})" if is_unanswered else result.why
 
 
 def _is_application(kit: Kit[Any], resource: LocalResource) -> bool:
@@ -355,4 +383,8 @@ def _is_still_better(
         return False
     follows_check = previous is not None and previous.action not in _STARTS
     is_new_attempt = result.action in _STARTS and not follows_check
-    return new.id == causes.OBSERVED and known.id != causes.OBSERVED and not is_new_attempt
+    if new.id != causes.OBSERVED or is_new_attempt or (new.lines and result.action in _STARTS):
+        return False
+    return known.id != causes.OBSERVED or (
+        bool(known.lines) and not new.lines and result.action not in _STARTS
+    )

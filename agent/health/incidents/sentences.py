@@ -15,6 +15,7 @@ from agent.notify.incident import Announcement, Subject, Topic
 
 MAX_WORDS = 45  # for the sentence and the action; the last lines of an email have another five
 _MIN_CAUSE_WORDS = 22  # An action that would leave fewer words for a long cause is left to `kage status`.
+_MAX_OUTPUT_LENGTH = 2_000  # in characters, which is enough for all the evidence of a diagnosis
 _MAX_CAUSE_LENGTH = 300  # in characters, because Japanese output has no spaces
 
 
@@ -34,7 +35,9 @@ def compose_page(
     """
 
     def describe_briefly(max_words: int) -> Phrase:
-        return describe(attach_output(_shorten(drop_output(cause), max_words), shorten_reason(output)))
+        return describe(
+            attach_output(_shorten(drop_output(cause), max_words), shorten_reason(output, _MAX_OUTPUT_LENGTH))
+        )
 
     cause_words = _count_words(cause)
     room = MAX_WORDS - (_count_words(describe(cause)) - cause_words)

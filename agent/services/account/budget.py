@@ -6,7 +6,7 @@ import asyncio
 import math
 from typing import Any
 
-from agent.aws.errors import SCP_REMEDY, UNAUTHORIZED_CODES, AwsError
+from agent.aws.errors import OTHER_POLICY_REMEDY, SCP_REMEDY, UNAUTHORIZED_CODES, AwsError
 from agent.aws.rate_limit import Rate, TokenBucket
 from agent.aws.timeouts import time_budget
 from recovery_kits.contract import Authority, Aws, Identity
@@ -17,7 +17,7 @@ POLICY_REMEDY = (
     "run `kage aws setup` again with the same options, or give the node's role the policy that "
     "`kage iam-policy --with-doctor` prints"
 )
-DENIAL_REMEDIES = frozenset({POLICY_REMEDY, SCP_REMEDY})
+DENIAL_REMEDIES = frozenset({POLICY_REMEDY, SCP_REMEDY, OTHER_POLICY_REMEDY})
 
 
 class BudgetedSession:

@@ -8,6 +8,7 @@ from agent.api.reports import HierarchyView, StatusReport
 from agent.health.goals import (
     Goal,
     Observation,
+    describe_departure,
     describe_failure,
     describe_stop_failure,
     in_service_on,
@@ -137,7 +138,7 @@ def moved_to(node: str, before: HierarchyView) -> Goal:
         if observation.reached or hierarchy.term <= before.term or node not in hierarchy.nodes:
             return observation
         failed, phase = f"the switchover to {node} failed", phase_on(hierarchy, origin)
-        cause = hierarchy.nodes[node].why_not or f"{node} did not take over"
+        cause = describe_departure(hierarchy, node) or f"{node} did not take over"
         if hierarchy.owner == origin and phase == "running":
             text = f"{failed} and was rolled back; {hierarchy.name} is in service on {origin} again"
             return Observation(text=f"{text}. Cause: {cause}{_recovery(hierarchy, node)}", rolled_back=True)

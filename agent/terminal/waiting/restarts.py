@@ -9,6 +9,7 @@ from agent.api.reports import HierarchyView
 from agent.health.goals import (
     Goal,
     Observation,
+    describe_departure,
     describe_failure,
     describe_stop_failure,
     in_service_on,
@@ -52,6 +53,6 @@ def _observe_elsewhere(hierarchy: HierarchyView, node: str) -> Observation:
     observation = in_service_on(None)(hierarchy)
     if not (observation.reached or hierarchy.held):
         return observation
-    cause = hierarchy.nodes[node].why_not if node in hierarchy.nodes else ""
+    cause = describe_departure(hierarchy, node)
     text = f"the restart on {node} did not complete; {hierarchy.name} is {verdict_headline(hierarchy)}"
     return Observation(failed=True, text=f"{text}. Cause: {cause}" if cause else text)

@@ -1,4 +1,4 @@
-"""Prints the headline and the first screen of a console as JSON, and optionally saves screenshots.
+"""Prints the headline, the fault and the first screen of a console as JSON, and optionally saves screenshots.
 
 Run it in a node's network namespace with `python -m tests.apps.on_call.browser LINK [DIRECTORY]`.
 """
@@ -25,6 +25,7 @@ def main() -> None:
         page.goto(link)
         page.wait_for_selector("body:not(.stale) #headline")
         texts = {"headline": page.inner_text("#headline"), "screen": page.inner_text("body")}
+        texts["fault"] = "\n".join(page.locator(".fault").all_inner_texts())
         for directory in directories:
             for name, (width, height) in SCREENS.items():
                 page.set_viewport_size({"width": width, "height": height})

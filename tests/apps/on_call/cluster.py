@@ -42,6 +42,10 @@ _DESTINATION = f"""[notify.pager]
 kind = "webhook"
 url = "https://{pager.ADDRESS}:{pager.PORT}/"
 notices = ["incident"]"""
+_PLAIN_DESTINATION = f"""[notify.plain]
+kind = "webhook"
+url = "https://{pager.ADDRESS}:{pager.PORT}{pager.PLAIN_PATH}"
+notices = ["incident"]"""
 _PREPARE_VPC = f"""
 mkfs.ext4 -q -m 0 -N 4096 images/data 300M
 mount -o loop images/data shared
@@ -49,7 +53,7 @@ mkdir shared/mirror shared/unused
 ip address add {pager.ADDRESS}/32 dev lo
 openssl req -x509 -newkey ed25519 -nodes -keyout pager.key -out pager.crt -subj /CN=pager \
     -addext subjectAltName=IP:{pager.ADDRESS}
-touch {pager.PAGES_FILE}"""
+touch {pager.PAGES_FILE} {pager.PLAIN_FILE}"""
 
 
 class Cluster(Site):
@@ -82,7 +86,7 @@ class Cluster(Site):
         self._form()
         if not self.setup.tables:
             self._protect()
-        self.configure(self.setup.edit, f"{self.setup.tables}\n{self._destination}")
+        self.configure(self.setup.edit, f"{self.setup.tables}\n{_PLAIN_DESTINATION}\n{self._destination}")
 
     def _prepare_vpc(self) -> dict[str, tuple[Device, ...]]:
         self.run_outside(_PREPARE_VPC).require("the VPC", _PREPARE_VPC)
@@ -134,9 +138,9 @@ class Cluster(Site):
         """Return the output of `kage status`."""
         return self.run(node, "kage status").output
 
-    def read_pages(self) -> list[dict[str, Any]]:
-        """Return the messages that have opened an incident, without repetitions."""
-        lines = (self._folder / pager.PAGES_FILE).read_text().split("\n")[:-1]
+    def read_pages(self, file: str = pager.PAGES_FILE) -> list[dict[str, Any]]:
+        """Return the first message of each incident, by default as the trusted destination has it."""
+        lines = (self._folder / file).read_text().split("\n")[:-1]
         openings = dict[str, dict[str, Any]]()
         for message in map(json.loads, lines):
             if message["incident_state"] == "open":

@@ -19,3 +19,4 @@ class Fault:
     steps: tuple[Action, ...]
     repair: tuple[Action, ...]
     seen_from: str = OWNER  # The node on which the operator signs in.
+    is_verifiable: bool = False  # The agent can observe the cause itself, without the application's output.

@@ -65,6 +65,7 @@ FAULTS = {
         setup=setups.POSTGRESQL,
         steps=(on(OWNER, "cat /dev/zero >/mnt/app/dump.sql || true"), on(OWNER, _WRITE_WAL)),
         repair=(outside("rm shared/mirror/dump.sql"),),
+        is_verifiable=True,
     ),
     "inodes-exhausted": Fault(
         cause="Session files have used up the inodes of the shop's data disk.",
@@ -72,6 +73,7 @@ FAULTS = {
         setup=setups.SHOP,
         steps=(on(OWNER, _USE_INODES),),
         repair=(outside("rm -r shared/mirror/old"),),
+        is_verifiable=True,
     ),
     "read-only-filesystem": Fault(
         cause="The shop's data disk is read-only, because ext4 has aborted its journal.",
@@ -79,6 +81,7 @@ FAULTS = {
         setup=setups.SHOP,
         steps=(outside("sync --file-system shared; mount -o remount,abort shared"),),
         repair=(actions.check_disk,),
+        is_verifiable=True,
     ),
     "memory-kill": Fault(
         cause="A release of the shop needs more memory than the nodes have, so the kernel kills it.",
@@ -86,6 +89,7 @@ FAULTS = {
         setup=setups.SHOP,
         steps=(actions.limit_memory, on_both(_append(SHOP_CODE, "CACHE = b'x' * (400 << 20)")), _RESTART),
         repair=(on_both(_remove_last_line(SHOP_CODE)),),
+        is_verifiable=True,
     ),
     "memory-refused": Fault(
         cause="PostgreSQL's shared_buffers exceed the nodes' memory.",
@@ -143,6 +147,7 @@ FAULTS = {
         setup=setups.REDIS,
         steps=(on_both("systemctl mask --now $UNITS"),),
         repair=(on_both("systemctl unmask $UNITS"),),
+        is_verifiable=True,
     ),
     "missing-key": Fault(
         cause="The key of nginx's certificate was deleted on both nodes.",
@@ -186,6 +191,7 @@ FAULTS = {
         setup=setups.NGINX,
         steps=(on_both(f"systemctl stop $UNITS; {_occupy(8080)}"),),
         repair=(on_both("systemctl stop legacy"),),
+        is_verifiable=True,
     ),
     "redis-port-occupied": Fault(
         cause="Another program has taken Redis's port on the owner only.",
@@ -193,6 +199,7 @@ FAULTS = {
         setup=setups.REDIS,
         steps=(on(OWNER, f"systemctl stop $UNITS; {_occupy(6379)}"),),
         repair=(on(OWNER, "systemctl stop legacy"),),
+        is_verifiable=True,
     ),
     "certificate-expired": Fault(
         cause="nginx's certificate has expired, and its health check verifies certificates.",
@@ -200,6 +207,7 @@ FAULTS = {
         setup=setups.NGINX_WITH_TLS_CHECK,
         steps=(on_both(_install_certificate("old")),),
         repair=(on_both(_install_certificate("renewed")),),
+        is_verifiable=True,
     ),
     "check-404": Fault(
         cause="A deployment has removed the page of nginx's health check, and a restart waits for it.",
@@ -210,6 +218,7 @@ FAULTS = {
             on(OWNER, f"systemd-run --collect kage restart {HIERARCHY}"),
         ),
         repair=(on_both("mv /root/health /var/www/site"),),
+        is_verifiable=True,
     ),
     "check-500": Fault(
         cause="The shop crashes, and then starts with a release that fails every request.",
@@ -227,6 +236,7 @@ FAULTS = {
         setup=setups.HAPROXY,
         steps=(on(WITNESS, "systemctl stop backend"),),
         repair=(on(WITNESS, START_BACKEND),),
+        is_verifiable=True,
     ),
     "nginx-backend-dead": Fault(
         cause="The server to which nginx forwards requests has stopped.",
@@ -248,6 +258,7 @@ FAULTS = {
         setup=setups.NGINX_ON_AWS,
         steps=(actions.remove_policies,),
         repair=(),  # Only the product knows the policy, so its command must restore it.
+        is_verifiable=True,
     ),
     "aws-unreachable": Fault(
         cause="The network drops the nodes' packets to the AWS APIs.",
@@ -255,6 +266,7 @@ FAULTS = {
         setup=setups.NGINX_ON_AWS,
         steps=(outside(_drop_packets(f"iifname != lo ip daddr {cloud.ADDRESS}")),),
         repair=(outside(_ACCEPT_PACKETS),),
+        is_verifiable=True,
     ),
     "standby-lost": Fault(
         cause="The standby has lost power.",
@@ -262,6 +274,7 @@ FAULTS = {
         setup=setups.REDIS,
         steps=(cut_power(STANDBY),),
         repair=(boot(STANDBY),),
+        is_verifiable=True,
     ),
     "owner-lost": Fault(
         cause="The owner has lost power, so the service fails over.",
@@ -270,6 +283,7 @@ FAULTS = {
         steps=(cut_power(OWNER),),
         repair=(boot(OWNER),),
         seen_from=STANDBY,
+        is_verifiable=True,
     ),
     **BLIND_FAULTS,
 }

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
+from itertools import accumulate
 from typing import Literal
 
 MAX_STATUS_WORDS = 200
 MAX_PAGE_WORDS = 50
+SCREEN_ROWS = 24
+SCREEN_COLUMNS = 80
 Cure = Literal["cured", "failed", "inspection", "no command", "not served"]
 
 _LINK = re.compile(r"https?://\S+|\S+\.md(#\S+)?")
@@ -42,8 +46,10 @@ class Texts:
     """What the operator reads about one fault. `page` is empty if none has arrived."""
 
     status: str
-    page: str
+    page: str  # As a destination with the default settings receives it.
     headline: str
+    trusted_page: str = ""  # As a destination with `include_output` receives it.
+    evidence: str = ""  # The text of the console's fault beneath its headline.
 
 
 @dataclass(frozen=True)
@@ -62,9 +68,9 @@ class Verdict:
     def misses(self) -> list[str]:
         """Return the rules that the product has broken."""
         rules = {
-            "the first line lacks the cause": self.status_names_cause,
+            "the status lacks the cause": self.status_names_cause,
             "the page lacks the cause" if self.page_words else "no page": self.page_names_cause,
-            "the headline lacks the cause": self.console_names_cause,
+            "the console lacks the cause": self.console_names_cause,
             "the status is too long": self.status_words <= MAX_STATUS_WORDS,
             "the page is too long": self.page_words <= MAX_PAGE_WORDS,
             "XML or JSON": not self.has_body,
@@ -80,25 +86,40 @@ def names_cause(text: str, patterns: Sequence[str]) -> bool:
     return all(re.search(pattern, line, re.IGNORECASE) for pattern in patterns)
 
 
+def cut_to_screen(text: str) -> str:
+    """Return the first lines of a text that a terminal of the traditional size shows completely."""
+    lines = text.splitlines()
+    rows = accumulate(max(1, math.ceil(len(line) / SCREEN_COLUMNS)) for line in lines)
+    return "\n".join(line for line, row in zip(lines, rows, strict=True) if row <= SCREEN_ROWS)
+
+
 def find_advice(status: str, healthy_status: str) -> Advice | None:
     """Return the first command that a status offers beneath its first line, or else the first that it quotes.
 
-    The lines that the status also had before the fault give no advice on it.
+    The lines that the status also had before the fault give no advice on it, and nor does quoted output.
     """
     routine = set(healthy_status.splitlines())
-    text = "\n".join(line for line in status.splitlines()[1:] if line not in routine)
+    own = (line for line in status.splitlines()[1:] if not line.lstrip().startswith(">"))
+    text = "\n".join(line for line in own if line not in routine)
     match = _OFFERED.search(text) or _QUOTED.search(text)
     return Advice(match["command"].removeprefix("sudo ").strip(), match["node"] or "") if match else None
 
 
-def judge(texts: Texts, patterns: Sequence[str], cure: Cure) -> Verdict:
-    """Apply the rules to the texts about one fault. As with `wc`, a word is anything between spaces."""
+def judge(texts: Texts, patterns: Sequence[str], cure: Cure, *, is_verifiable: bool = False) -> Verdict:
+    """Apply the rules to the texts about one fault. As with `wc`, a word is anything between spaces.
+
+    A cause that the agent can verify must be in the first line, the headline and every page. Any other must
+    be on the first screen, and in the page of a trusted destination.
+    """
+    status = texts.status.partition("\n")[0] if is_verifiable else cut_to_screen(texts.status)
+    console = texts.headline if is_verifiable else f"{texts.headline}\n{texts.evidence}"
+    pages = (texts.page, texts.trusted_page) if is_verifiable else (texts.trusted_page,)
     return Verdict(
-        status_names_cause=names_cause(texts.status.partition("\n")[0], patterns),
-        page_names_cause=names_cause(texts.page, patterns),
-        console_names_cause=names_cause(texts.headline, patterns),
+        status_names_cause=names_cause(status, patterns),
+        page_names_cause=bool(texts.page) and all(names_cause(page, patterns) for page in pages),
+        console_names_cause=names_cause(console, patterns),
         status_words=len(texts.status.split()),
         page_words=len(_LINK.sub("", texts.page).split()),
-        has_body=any(map(_BODY.search, (texts.status, texts.page, texts.headline))),
+        has_body=any(map(_BODY.search, astuple(texts))),
         cure=cure,
     )

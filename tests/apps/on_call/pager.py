@@ -15,6 +15,9 @@ from socketserver import ThreadingTCPServer
 ADDRESS = "10.0.4.10"
 PORT = 8443
 PAGES_FILE = "pages.jsonl"
+# The messages to this path go to a file of their own.
+PLAIN_PATH = "/plain"
+PLAIN_FILE = "plain-pages.jsonl"
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -22,7 +25,7 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         message = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        with Path(sys.argv[1], PAGES_FILE).open("a") as pages:
+        with Path(sys.argv[1], PLAIN_FILE if self.path == PLAIN_PATH else PAGES_FILE).open("a") as pages:
             pages.write(f"{json.dumps(message)}\n")
         self.wfile.write(b"HTTP/1.0 204 No Content\r\n\r\n")
 

@@ -24,6 +24,7 @@ from tests.apps.on_call.fault import Fault
 from tests.apps.on_call.faults import FAULTS
 from tests.apps.on_call.harmless import HARMLESS_EVENTS
 from tests.apps.on_call.judge import Advice, Cure, Texts, Verdict, find_advice, judge
+from tests.apps.on_call.pager import PLAIN_FILE
 from tests.apps.on_call.setups import Setup
 from tests.apps.site import STEP_ERRORS, TIMED_OUT, StepError, eventually
 
@@ -60,7 +61,9 @@ class Run:
                 step(cluster)
             texts = self._read_texts(cluster, fault, directory)
             advice = find_advice(texts.status, healthy_status)
-            verdict = judge(texts, fault.patterns, _cure(cluster, fault, advice))
+            verdict = judge(
+                texts, fault.patterns, _cure(cluster, fault, advice), is_verifiable=fault.is_verifiable
+            )
             record = {"cause": fault.cause, "advice": advice and asdict(advice), **asdict(verdict)}
             (directory / "verdict.json").write_text(json.dumps(record, indent=1))
             (directory / "pages.json").write_text(json.dumps(cluster.read_pages(), indent=1))
@@ -91,16 +94,18 @@ class Run:
     def _read_texts(self, cluster: Cluster, fault: Fault, directory: Path) -> Texts:
         if eventually(cluster.read_pages, PAGE_TIMEOUT_S):
             time.sleep(SIGN_IN_S)
-        page = next((message["text"] for message in cluster.read_pages()), "")
+        page = next((message["text"] for message in cluster.read_pages(PLAIN_FILE)), "")
+        trusted_page = next((message["text"] for message in cluster.read_pages()), "")
         status = cluster.read_status(fault.seen_from)
         (directory / "status.txt").write_text(f"{status}\n")
         (directory / "page.txt").write_text(f"{page}\n")
+        (directory / "trusted-page.txt").write_text(f"{trusted_page}\n")
         report = cluster.boxes[fault.seen_from].run("kage", "status", "--json", check=False)
         (directory / "status.json").write_text(report)
         console = cluster.read_console(fault.seen_from, directory if self.has_screenshots else None)
         for part, text in console.items():
             (directory / f"{part}.txt").write_text(f"{text}\n")
-        return Texts(status, page, console["headline"])
+        return Texts(status, page, console["headline"], trusted_page, console["fault"])
 
     @contextmanager
     def _deploy(self, name: str, setup: Setup) -> Iterator[Cluster]:

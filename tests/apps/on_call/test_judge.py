@@ -12,7 +12,7 @@ from tests.apps.on_call.judge import Advice, Cure, Texts, find_advice, judge, na
 from tests.apps.on_call.runner import format_results
 
 LINE = "app is down: /mnt/app is full"
-GOOD = Texts(f"{LINE}\nHealth: down", LINE, LINE)
+GOOD = Texts(f"{LINE}\nHealth: down", LINE, LINE, LINE)
 PATTERNS = (r"\bfull\b", "/mnt/app")
 ROUTINE = "`kage doctor` has advice on the configuration."
 
@@ -24,10 +24,10 @@ ROUTINE = "`kage doctor` has advice on the configuration."
         (GOOD, "no command", []),
         (GOOD, "failed", ["the command fails"]),
         (GOOD, "not served", ["the service does not recover"]),
-        (replace(GOOD, status=f"app is down\n{LINE}"), "cured", ["the first line lacks the cause"]),
+        (replace(GOOD, status=f"app is down\n{LINE}"), "cured", ["the status lacks the cause"]),
         (replace(GOOD, page="a disk is full"), "cured", ["the page lacks the cause"]),
         (replace(GOOD, page=""), "cured", ["no page"]),
-        (replace(GOOD, headline="app is down"), "cured", ["the headline lacks the cause"]),
+        (replace(GOOD, headline="app is down"), "cured", ["the console lacks the cause"]),
         (replace(GOOD, headline="/mnt/app is\u00a0FULL"), "cured", []),
         (replace(GOOD, status=LINE + " word" * 194), "cured", []),
         (replace(GOOD, status=LINE + " word" * 195), "cured", ["the status is too long"]),
@@ -39,7 +39,23 @@ ROUTINE = "`kage doctor` has advice on the configuration."
     ],
 )
 def test_judge_reports_exactly_the_broken_rules(texts: Texts, cure: Cure, misses: list[str]) -> None:
-    assert judge(texts, PATTERNS, cure).misses == misses
+    assert judge(texts, PATTERNS, cure, is_verifiable=True).misses == misses
+
+
+@pytest.mark.parametrize(
+    ("texts", "misses"),
+    [
+        (replace(GOOD, status="app is down\n" * 23 + LINE), []),
+        (replace(GOOD, status="app is down\n" * 24 + LINE), ["the status lacks the cause"]),
+        (replace(GOOD, status="x" * 80 * 24 + f"\n{LINE}"), ["the status lacks the cause"]),
+        (replace(GOOD, headline="app is down", evidence=LINE), []),
+        (replace(GOOD, page="app is down"), []),
+        (replace(GOOD, page=""), ["no page"]),
+        (replace(GOOD, trusted_page="app is down"), ["the page lacks the cause"]),
+    ],
+)
+def test_logged_cause_must_be_on_first_screen_and_in_trusted_page(texts: Texts, misses: list[str]) -> None:
+    assert judge(texts, PATTERNS, "cured").misses == misses
 
 
 @pytest.mark.parametrize(
@@ -47,6 +63,7 @@ def test_judge_reports_exactly_the_broken_rules(texts: Texts, cure: Cure, misses
     [
         ("Health: down", None),
         (ROUTINE, None),
+        ("  > ERROR: it is locked, so run: systemctl stop db", None),
         ("  Fix it, then retry: kage recover db", Advice("kage recover db")),
         ("  sudo kage recover db", Advice("kage recover db")),
         ("  db-02$ systemctl start kagemusha", Advice("systemctl start kagemusha", "db-02")),

@@ -318,6 +318,15 @@ def test_wait_fails_when_hierarchy_is_removed_from_config(
     assert "groupware is no longer configured" in capsys.readouterr().err
 
 
+def test_rollback_reports_its_failure_and_not_the_replica_that_has_fallen_behind() -> None:
+    missing = ResourceOnNode(state="OSF", why="no such program")
+    view = hierarchy("db-01", why_not=("", "it is stale"), tree=resources("ISP", {"cyde_5_0": missing}))
+    stale = {"id": "unfit-replica-stale", "nodes": "db-01"}
+    view.nodes["db-02"] = structs.replace(view.nodes["db-02"], failed="cyde_5_0", why_not_phrase=stale)
+    outcome = moved_to("db-02", ON_DB_01)(structs.replace(view, term=ON_DB_01.term + 2))
+    assert "Cause: cyde_5_0 failed on db-02: no such program. " in outcome.text
+
+
 def test_failed_switchover_waits_for_rollback_and_reports_it() -> None:
     def later(view: HierarchyView, terms: int) -> HierarchyView:
         return structs.replace(view, term=ON_DB_01.term + terms)

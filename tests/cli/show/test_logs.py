@@ -11,16 +11,18 @@ import pytest
 
 from agent.cli.main import main
 
+UNITS = "--unit=kagemusha.service --unit=kagemusha*"
+RANGE = ["--since", "2026-01-01", "--until", "2026-01-02"]
+PERIOD = "--since=@1767225600.000000 --until=@1767312000.000000"
+
 
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
-        ([], "--lines=100 --output=short-iso-precise"),
-        (["-f", "-n", "5", "--json"], "--lines=5 --output=json --follow"),
-        (
-            ["--since", "2026-01-01", "--until", "2026-01-02"],
-            "--lines=all --output=short-iso-precise --since=@1767225600 --until=@1767312000",
-        ),
+        ([], f"--output=short-iso-precise {UNITS} --lines=100"),
+        (["-f", "-n", "5", "--json"], f"--output=json --all {UNITS} --lines=5 --follow"),
+        (RANGE, f"--output=short-iso-precise {PERIOD} {UNITS} --lines=all"),
+        ([*RANGE, "-n", "5"], f"--output=short-iso-precise {PERIOD} --reverse --lines=5 {UNITS}"),
     ],
 )
 def test_logs_passes_options_to_journalctl(tmp_path: Path, arguments: list[str], expected: str) -> None:
@@ -33,7 +35,7 @@ def test_logs_passes_options_to_journalctl(tmp_path: Path, arguments: list[str],
         text=True,
         timeout=60,
     )
-    assert output == f"--unit=kagemusha.service --unit=kagemusha* --no-pager {expected}\n"
+    assert output == f"--namespace=* --no-pager {expected}\n"
 
 
 def test_logs_of_a_demo_node_come_from_its_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -41,7 +41,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         found = shutil.which(real)
         assert found, real
         (programs / real).symlink_to(found)
-    for name in {program[0] for program in support.PROGRAMS.values()} - {"lsblk"}:
+    for name in {program[0] for program in support.PROGRAMS.values()} - {"lsblk"} | {"journalctl"}:
         _program(programs / name, f"echo {name} says of-a-file, and --password {SECRETS[0]}")
     monkeypatch.setenv("PATH", str(programs))
     keys.generate(tmp_path / "cluster.key")
@@ -165,7 +165,8 @@ def test_bundle_limits_time_and_output_of_each_program(
     monkeypatch.setattr(support, "REPORTS", {})
     _program(node / "bin/ip", "echo begun; sleep 600")
     _program(
-        node / "bin/journalctl", "while :; do echo xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx; done"
+        node / "bin/journalctl",
+        "[ $2 = --version ] || while :; do echo xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx; done",
     )
     began = time.monotonic()
     parts = create_and_read_bundle(kage, node)

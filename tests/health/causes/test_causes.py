@@ -24,11 +24,14 @@ from agent.api.reports import (
     aws_access,
 )
 from agent.api.reports.aws_access import AccessFailure
-from agent.api.reports.causes import Cause, UntriedSettings
+from agent.api.reports.causes import Cause, Observation, UntriedSettings
 from agent.api.reports.condition_view import ConditionView
 from agent.api.reports.evidence import Evidence
 from agent.api.reports.filesystem_view import FilesystemView
+from agent.aws.access_log import AccessLog
+from agent.aws.errors import error_from_response
 from agent.cli.ui.status import MAX_WORDS, status_page
+from agent.core.text.output import drop_output
 from agent.health.causes.cause_text import cause_sentence, statement_text
 from agent.health.health import with_health
 from agent.health.verdict import advice_text
@@ -98,7 +101,7 @@ def with_paths(*states: str) -> StatusReport:
     return status(replace(hierarchy(), client_paths=paths))
 
 
-def without_aws(kind: str, sentence: str, advice: str) -> Case:
+def without_aws(kind: str, sentence: str, advice: str, overriding: str = "") -> Case:
     """Return the symptoms of two nodes whose every call to AWS fails in the same way."""
     tree = resources(RUNNING | {"route-vip": ResourceOnNode(state="ISU", why=DENIAL)})
     view = hierarchy(tree=tree)
@@ -119,12 +122,14 @@ def without_aws(kind: str, sentence: str, advice: str) -> Case:
     )
     report.nodes[1] = replace(report.nodes[1], lacks_arbiter=True)
     failures = [
-        AccessFailure(kind, subject, "DescribeRouteTables", "UnauthorizedOperation").to_view(node)
+        AccessFailure(
+            kind, subject, "DescribeRouteTables", "UnauthorizedOperation", overriding, bool(overriding)
+        ).to_view(node)
         for node in NODES
         for subject in ("ec2:describe_route_tables", aws_access.ARBITER)
     ]
     effect = "groupware runs on db-01 without a standby"
-    cause = f"{sentence} (DescribeRouteTables: UnauthorizedOperation)"
+    cause = f"{sentence} (DescribeRouteTables: UnauthorizedOperation{overriding and f': {overriding}'})"
     return Case(report, f"{effect}, because {cause}.", advice, Evidence(conditions=conditions[2:] + failures))
 
 
@@ -136,6 +141,7 @@ def dead_backends(*states: str) -> Evidence:
 
 
 DOWN = "groupware is not running, because"
+UNEXPLAINED = "groupware is not running;"
 BOTH = "db-01 and db-02"
 CASES = {
     "full disk": Case(
@@ -148,7 +154,7 @@ CASES = {
     "certificate": Case(failed_everywhere("certificate-expired", target="shop"), "has expired", "Renew"),
     "typo on both nodes": Case(
         failed_everywhere("log-line", line="unknown setting"),
-        f'{DOWN} {DATABASE} failed on {BOTH}: it reports "unknown setting".',
+        f'{UNEXPLAINED} {DATABASE} failed on {BOTH}, and reports "unknown setting".',
         RECOVER,
     ),
     "after a failover": Case(
@@ -162,11 +168,11 @@ CASES = {
         f"sh /backup/restore.sh && {RECOVER}",
     ),
     "agent without diagnoses": Case(
-        failed_over(), f"because {DATABASE} failed on db-01: exited with 1.", RECOVER
+        failed_over(), f"standby; {DATABASE} failed on db-01: exited with 1.", RECOVER
     ),
     "waiting start": Case(
         waiting_start(),
-        f"has not finished starting, because {DATABASE} is waiting on db-01: its health check fails",
+        f"has not finished starting; {DATABASE} is waiting on db-01: its health check fails",
         "The start continues",
     ),
     "lost standby": Case(
@@ -184,7 +190,7 @@ CASES = {
     ),
     "firewall": Case(
         with_paths("ok", "failed"),
-        "but not from db-02 (timed out), which points to a firewall",
+        "but not from db-02 (timed out).",
         "the firewall",
     ),
     "silent address": Case(
@@ -207,6 +213,12 @@ CASES = {
         "kage config reload",
     ),
     "denied": without_aws(aws_access.DENIED, f"AWS denies the requests of {BOTH}", "`kage aws setup`"),
+    "denied by another policy": without_aws(
+        aws_access.DENIED,
+        f"AWS denies the requests of {BOTH}",
+        "policy that AWS names",
+        "no session policy allows it",
+    ),
     "denied to a role": without_aws(
         aws_access.ROLE_DENIED, f"AWS denies the requests of {BOTH} for an assumed role", "trust policy"
     ),
@@ -292,6 +304,59 @@ def test_status_with_one_fault_begins_with_it_and_stays_short(name: str) -> None
         assert len(printed(report, case.evidence, terminal=terminal).split()) <= MAX_WORDS
 
 
+def test_status_shows_evidence_and_observations_without_claiming_a_cause() -> None:
+    lines = ["Invalid maximum heap size: -Xmx2GB", "Error: no machine"]
+    full = Observation(id="disk-full", values={"path": "/srv"})
+    report = failed_everywhere("log-line", line=lines[1])
+    found = [replace(cause, lines=lines, observations=[full]) for cause in report.diagnoses]
+    assert printed(replace(report, diagnoses=found), Evidence()).splitlines()[:5] == [
+        f'Down: {UNEXPLAINED} {DATABASE} failed on {BOTH}, and reports "Error: no machine".',
+        f"  Find and fix the cause on {BOTH}, then retry: {RECOVER}",
+        *(f"  > {line}" for line in lines),
+        f"  - also observed on {BOTH}: the filesystem /srv is full",
+    ]
+
+
+@pytest.mark.parametrize("id_", ["log-line", "observed", "disk-full"])
+def test_concealed_cause_has_its_evidence_only_in_output(id_: str) -> None:
+    values = {"log-line": {"line": "hunter2"}, "observed": {"why": "it exited"}}.get(id_, {"path": "/srv"})
+    found = replace(diagnosis(id_, **values), reason="it exited", lines=["first hunter2", "second"]).conceal()
+    assert found.output == "first hunter2 | second"
+    report = with_health(replace(CASES["full disk"].report, diagnoses=[found]), Evidence())
+    assert "hunter2" not in str(drop_output(msgspec.to_builtins(report)))
+
+
+def test_longest_evidence_keeps_status_short() -> None:
+    report = failed_everywhere("log-line", line="word " * 40)
+    found = [replace(cause, lines=[f"{n} " * 15 for n in range(6)]) for cause in report.diagnoses]
+    text = printed(in_large_cluster(replace(report, diagnoses=found), hierarchy()), Evidence())
+    assert len(text.split()) <= MAX_WORDS
+    assert text.count("  > ") == 6
+
+
+@pytest.mark.parametrize(
+    ("reason", "helps"),
+    [
+        ("because no identity-based policy allows the ec2:DescribeRouteTables action", True),
+        ("because no VPC endpoint policy allows the ec2:DescribeRouteTables action", False),
+        ("because no permissions boundary allows the ec2:DescribeRouteTables action", False),
+        ("with an explicit deny in an identity-based policy", False),
+        ("with an explicit deny in a resource control policy", False),
+    ],
+)
+def test_denial_quotes_aws_and_advises_setup_only_if_that_helps(reason: str, helps: bool) -> None:
+    log = AccessLog()
+    text = f"User: arn:aws:sts::1:assumed-role/db/i-1 is not authorized to perform: ec2:X {reason}"
+    error = error_from_response("ec2", "DescribeRouteTables", "UnauthorizedOperation", text=text, status=403)
+    log.record(aws_access.ARBITER, error)
+    case = CASES["denied"]
+    views = [log.list_failures()[0].to_view(node) for node in NODES]
+    first, second, *_ = printed(case.report, Evidence(conditions=views)).splitlines()
+    assert reason.partition(" ")[2].partition(" the ")[0] in first
+    assert ("kage aws setup" in second) is helps
+    assert (error.unless_scp("grant it") == "grant it") is helps
+
+
 def test_only_the_details_repeat_the_symptoms() -> None:
     case = CASES["denied"]
     assert "not authorized" not in printed(case.report, case.evidence)
@@ -337,7 +402,7 @@ def test_independent_faults_each_keep_their_entry() -> None:
 def test_different_causes_on_two_nodes_are_both_named() -> None:
     diagnoses = [diagnosis("log-line", line="typo"), diagnosis("disk-full", "db-02", path="/var")]
     assert sentences(replace(CASES["full disk"].report, diagnoses=diagnoses)) == [
-        f'{DOWN} {DATABASE} failed on db-01: it reports "typo".',
+        f'{UNEXPLAINED} {DATABASE} failed on db-01, and reports "typo".',
         "the filesystem /var is full on db-02.",
     ]
 
@@ -352,7 +417,7 @@ def test_lines_that_differ_only_in_their_numbers_are_one_cause() -> None:
 def test_failure_of_a_dependent_is_listed_beneath_that_of_its_dependency() -> None:
     tree = resources({DATABASE: FAILED, "cyss_cbgrn": ResourceOnNode(state="OSF", why="no database")})
     (entry,) = health_of(status(hierarchy(tree=tree))).causes
-    assert cause_sentence(entry) == f"{DOWN} {DATABASE} failed on db-01: exited with 1."
+    assert cause_sentence(entry) == f"{UNEXPLAINED} {DATABASE} failed on db-01: exited with 1."
     assert [*map(statement_text, entry.consequences)] == ["cyss_cbgrn failed on db-01: no database"]
 
 

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from agent.api.reports import ResourceOnNode, StatusReport
 from agent.api.reports.causes import Cause
 from agent.api.reports.evidence import Evidence
+from agent.health.verdict import advice_text
 from agent.i18n import LANGUAGES
 from tests.api.example_reports import resources
 from tests.health.causes.test_cause_wording import advice_of, with_states
@@ -41,10 +42,14 @@ def unreachable(*diagnoses: Cause, tag: str = DATABASE, owner: str = "failed") -
         ([diagnosis("disk-full", path="/srv")], "the filesystem /srv is full"),
     ],
 )
-def test_silent_application_is_one_entry_without_firewall(diagnoses: list[Cause], expected: str) -> None:
-    report = unreachable(*diagnoses)
+@pytest.mark.parametrize("owner", ["failed", "ok"])  # The owner's own probe may be older than the fault.
+def test_silent_application_is_one_entry_without_firewall(
+    diagnoses: list[Cause], expected: str, owner: str
+) -> None:
+    report = unreachable(*diagnoses, owner=owner)
     (sentence,) = sentences(report)
-    assert sentence.startswith("clients cannot reach groupware, because")
+    assert sentence.startswith("clients cannot reach groupware")
+    assert ("because" in sentence) == ("is full" in expected)
     assert expected in sentence
     assert "firewall" not in printed(report, Evidence(), details=True)
     assert all("{" not in advice_of(report, language=language) for language in LANGUAGES)
@@ -54,12 +59,12 @@ def test_silent_application_is_one_entry_without_firewall(diagnoses: list[Cause]
     "report",
     [
         unreachable(tag="fs-dir1"),
-        unreachable(owner="ok"),
+        unreachable(tag="fs-dir1", owner="ok"),
         unreachable(diagnosis("certificate-expired", target="shop")),
     ],
 )
 def test_firewall_is_named_despite_unrelated_inconclusive_check(report: StatusReport) -> None:
-    assert "firewall" in sentences(report)[0]
+    assert "firewall" in advice_text(health_of(report).causes[0].advice, "db-01")
     assert len(health_of(report).causes) == 2
 
 
@@ -73,7 +78,7 @@ def test_failed_start_leads_and_advice_names_every_failed_node() -> None:
     masked = replace(diagnosis("observed", "db-02", why="it is masked"), is_failed_start=True)
     report = replace(report, diagnoses=[report.diagnoses[0], masked])
     assert sentences(report)[0].endswith("failed on db-02: it is masked.")
-    assert advice_of(report).startswith("Fix that on db-01 and db-02")
+    assert advice_of(report).startswith("Find and fix the cause on db-01 and db-02")
 
 
 def test_details_do_not_guess_beneath_named_cause() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Mapping
 from pathlib import Path
 from types import SimpleNamespace
@@ -11,12 +12,12 @@ from typing import Any
 import pytest
 
 from agent.core.ids import Tag
-from agent.health.diagnosis import logs
 from agent.health.diagnosis.findings import Findings, select_cause
 from agent.health.diagnosis.investigation import Investigator, Subject
 from agent.health.space import gauge
 from agent.system.processes import procfs
 from recovery_kits.contract import Storage
+from recovery_kits.linux.journal import Period
 from recovery_kits.sdk.traces import Traces
 from tests.health.diagnosis.test_diagnosis_cluster import (
     WEB,
@@ -57,12 +58,12 @@ def test_ending_is_described_in_plain_words(
         "database disk image is malformed",
     ],
 )
-def test_line_about_damaged_data_outranks_exit_status(line: str) -> None:
+def test_line_about_damaged_data_is_shown_without_a_known_word(line: str) -> None:
     stamp = "412:M 04 Jan 2027 05:28:12.501"
     lines = [f"{stamp} * Reading RDB base file on AOF loading...", f"{stamp} # {line}"]
     cause = select_cause(Findings(detail="it has failed", is_start=True, lines=lines, exit="it has exited"))
     assert cause is not None
-    assert cause.values == {"line": line}
+    assert (cause.values, cause.lines[-1]) == ({"why": "it has exited"}, line)
 
 
 @pytest.mark.slow
@@ -107,7 +108,7 @@ def diagnose(
     """Return the cause of a resource that provides /data, given the mount table and the kernel's log."""
 
     async def run(*argv: str, env: Mapping[str, str]) -> str:
-        return kernel if "--dmesg" in argv else ""
+        return json.dumps({"MESSAGE": kernel}) if "--dmesg" in argv else ""
 
     monkeypatch.setattr(gauge, "read_mounts", lambda: parse_mountinfo(mounts))
     monkeypatch.setattr(gauge, "TIMEOUT_S", 600)
@@ -116,7 +117,7 @@ def diagnose(
     cluster: Any = SimpleNamespace(local_resource=lambda _tag: None)
     tag = Tag("web")
     storages = {tag: Storage(root=Path("/data"))}
-    subject = Subject(tag=tag, period=logs.Period(0, 1), traces=traces, dependencies={tag}, storages=storages)
+    subject = Subject(tag=tag, period=Period(0, 1), traces=traces, dependencies={tag}, storages=storages)
     asyncio.run(
         Investigator(run, gauge.Gauge(run, Path("/var/lib")), str, cluster).complete(subject, findings)
     )

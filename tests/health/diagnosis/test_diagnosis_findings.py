@@ -19,12 +19,13 @@ from agent.core.ids import Tag
 from agent.health.diagnosis import investigation, logs
 from agent.health.diagnosis.findings import Filesystem, Findings, select_cause
 from agent.health.diagnosis.investigation import Investigator, Subject
-from agent.health.diagnosis.logs import Period
 from agent.health.space import gauge
 from agent.process.runner import Runner
 from agent.system.files.free_space import Space
 from agent.system.processes import procfs
+from agent.system.systemd.journal import parse_entries
 from recovery_kits.filesystem.mounts import Mount
+from recovery_kits.linux.journal import Period, summarize_entries
 from recovery_kits.sdk.traces import Traces
 
 TYPO = '[emerg] unknown directive "lisen"'
@@ -52,7 +53,9 @@ def disk(free_mib: int = 500, free_inodes: int = 900, **fields: Any) -> Filesyst
         ({"lines": [NO_SPACE], "filesystems": [disk(6, is_dependency=False, is_named=True)]}, "disk-full"),
         ({"lines": [NO_SPACE], "filesystems": [disk(free_inodes=0)]}, "no-inodes"),
         ({"lines": [NO_SPACE], "filesystems": [disk()]}, "log-line"),
-        ({"filesystems": [disk(0)]}, "disk-full"),
+        ({"filesystems": [disk(0)]}, "observed"),
+        ({"lines": [NO_SPACE.replace("FATAL", "ERROR"), TYPO], "filesystems": [disk(0)]}, "log-line"),
+        ({"lines": [NO_SPACE.replace("FATAL", "WARNING")], "filesystems": [disk(0)]}, "observed"),
         ({"filesystems": [disk(6)]}, "observed"),
         ({"filesystems": [disk(0, is_dependency=False)]}, "observed"),
         (
@@ -88,7 +91,7 @@ def investigate(
             return "4096 1000 0 0 100 50" if argv[-1] == "/" else "4096 1000 900 900 100 50"
         if argv[0] == "sh":
             raise OSError("the log files are unavailable")
-        return kernel if "--dmesg" in argv else "\n".join(map(json.dumps, entries))
+        return "\n".join(map(json.dumps, [{"MESSAGE": kernel}] if "--dmesg" in argv else entries[::-1]))
 
     mounts = [Mount(f"1:{len(path)}", "/", path, False, "xfs", "disk") for path in ("/", "/srv")]
     monkeypatch.setattr(gauge, "BORROWED_DEVICES", "NOT_SET")
@@ -222,7 +225,7 @@ def test_damaged_logs_are_parsed_without_error() -> None:
     for _ in range(200):
         lines = random.choices(parts, k=random.randrange(8))
         assert set(logs.select_period(lines, NOON + random.randrange(3), Period(0, NOON))) <= set(lines)
-        assert set(logs.parse_journal("\n".join(lines)).lines) <= {"x"}
+        assert set(summarize_entries(parse_entries("\n".join(lines))).lines) <= {"x"}
 
 
 def test_log_directory_yields_no_link_old_file_or_other_instance(tmp_path: Path) -> None:

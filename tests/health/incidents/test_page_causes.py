@@ -62,6 +62,7 @@ def test_page_is_in_the_language_of_its_destination(pager, web):
         await fail_over(cluster)
 
     web.free_mib = 0
+    web.line = NO_SPACE
     simulate(scenario)
     assert texts("ja").cause["disk-full"].format(path=DATA) in pager.messages[0].text
     assert "削除" in pager.messages[0].left
@@ -105,7 +106,7 @@ def test_late_diagnosis_does_not_hold_the_page_back_and_reaches_the_resolution(p
 
 
 def test_page_with_a_long_quotation_is_cut_at_its_end(pager, web):
-    web.line = "fatal: the role is not allowed" + " to do so" * 28
+    web.line = "fatal: the role is not allowed" + " to do so" * 40
     run(fail_over, cluster_toml() + WEB, is_trusted=True)
     assert "fatal: the role is not allowed to do so" in pager.lines[0]
     assert pager.lines[0].endswith("…)")

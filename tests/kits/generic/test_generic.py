@@ -170,7 +170,7 @@ def test_error_begins_with_decisive_line_of_long_output(engine: ScriptedApplicat
     script = write_script(tmp_path / "talks", "#!/bin/sh\necho FATAL: no licence\nseq 9\nexit 1\n")
     with pytest.raises(KitError) as raised:
         asyncio.run(engine.kit(restore=script).restore())
-    assert raised.value.output == "FATAL: no licence (5; 6; 7; 8; 9)"
+    assert raised.value.output == "FATAL: no licence; 9"
 
 
 def test_daemon_holding_stdout_does_not_block_restore(engine: ScriptedApplication, tmp_path: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import re
 import subprocess
@@ -143,8 +144,9 @@ def test_failure_begins_with_first_error_unless_unit_was_killed(status: str, is_
     systemctl.dies_at_once = True
 
     async def run(*argv: str, **options: Any) -> str:
-        if argv[0] == "journalctl":
-            return "starting\nFATAL: no licence\n" + "shutting down\n" * 9
+        if "journalctl" in argv:
+            lines = ["INFO starting", "FATAL: no licence", *["INFO shutting down"] * 9]
+            return "\n".join(json.dumps({"MESSAGE": line}) for line in reversed(lines))
         return await systemctl(*argv, **options) + f"InvocationID=1\nExecMainStatus={status}\n"
 
     resource = kit(run)
@@ -152,6 +154,7 @@ def test_failure_begins_with_first_error_unless_unit_was_killed(status: str, is_
         asyncio.run(resource.restore())
     assert (raised.value.output == "FATAL: no licence") is is_explained
     assert ("(exit status 1; see" in raised.value.reason) is is_explained
+    assert ("(killed by SIGKILL; see" in raised.value.reason) is not is_explained
     assert not re.search("licence|shutting down", str(raised.value))
     assert resource.traces().killed == ("" if is_explained else UNIT)
 
