@@ -92,6 +92,7 @@ class RouteKit(AccountKit[RouteParameters]):
         self._subnets = SubnetSearch(parameters)
         self._target = ""  # The target of the routes at the last search for subnets.
         self._settling = ChangeTracker(self)
+        self._verified = set[str]()  # The tables that the last check or read-back has found.
         self._drops_packets = False  # Whether the source/dest check was enabled when it was last read.
 
     async def touches_here(self) -> tuple[Thing, ...]:
@@ -151,6 +152,7 @@ class RouteKit(AccountKit[RouteParameters]):
             if not tables:
                 return Check.failed(await self._no_tables_message(interface), everywhere=True)
             mismatches = _find_mismatches(tables, interface)
+            earlier, self._verified = self._verified, set(tables)
             if self.parameters.repair_source_dest_check and not mismatches:
                 return self._settling.check(await self._read_source_dest_check(interface))
         except AwsError as error:
@@ -158,6 +160,8 @@ class RouteKit(AccountKit[RouteParameters]):
         if not mismatches:
             return Check.ok()
         reasons = "; ".join(f"{table} {reason}" for table, reason in mismatches.items())
+        if earlier and earlier.isdisjoint(mismatches):  # No client has lost a route that it had.
+            return Check.not_shown(f"a newly found route table is about to get the route: {reasons}")
         return self._settling.check(
             reasons, everywhere=all(reason == TABLE_MISSING for reason in mismatches.values())
         )
@@ -356,6 +360,7 @@ class RouteKit(AccountKit[RouteParameters]):
             if not tables:
                 raise AccountError(self.tools.tag, action, await self._no_tables_message(interface))
             mismatches = _find_mismatches(tables, interface)
+            self._verified = set(tables)
             outcomes = [results.get(table) for table in mismatches]
             # Stop if every remaining update has definitely failed, because waiting cannot fix those.
             if all(error and not error.maybe_applied for error in outcomes):

@@ -6,6 +6,7 @@ no failover.
 
 from __future__ import annotations
 
+from contextlib import closing
 from ipaddress import ip_network
 
 import pytest
@@ -240,3 +241,20 @@ def test_route_that_is_pointed_back_after_aws_has_shown_it_blames_another_writer
     check = db_02.run_action(kit.quick_check())
     assert check == Check.not_shown(check.why)
     assert check.why.startswith("another writer, such as Terraform,")
+
+
+def test_newly_tagged_table_is_no_failure_until_it_stays_without_the_route(
+    db_02: Node, aws_server: AwsServer, world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(consistency, "CONSISTENCY_WINDOW_S", 0.0)
+    aws_server.control.set_behavior(ApiBehavior())
+    kit, tags = db_02.kit(route_tables_by="tag:cluster=shop"), [{"Key": "cluster", "Value": "shop"}]
+    with closing(aws_server.ec2()) as ec2:
+        ec2.create_tags(Resources=world.route_tables, Tags=tags)
+        db_02.run_action(kit.restore())
+        table = ec2.create_route_table(VpcId=world.vpc_id)["RouteTable"]["RouteTableId"]
+        ec2.create_tags(Resources=[table], Tags=tags)
+    first, second = (db_02.run_action(kit.quick_check()) for _ in range(2))
+    assert (first, second) == (Check.not_shown(first.why), Check.drifted(second.why))
+    db_02.run_action(kit.reassert())
+    assert db_02.run_action(kit.quick_check()) == Check.ok()
