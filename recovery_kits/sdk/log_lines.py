@@ -88,7 +88,7 @@ class Evidence(NamedTuple):
     lines: tuple[str, ...] = ()  # They keep the order of the output.
     quote: str = ""  # The error that may stand for all lines. It is empty if none stands out.
     grade: Grade = Grade.ROUTINE  # The grade of `quote`.
-    # The messages that no graver one follows. Only these can confirm a suspected cause.
+    # The messages that the application has not outlived. Only these can confirm a suspected cause.
     final_errors: tuple[str, ...] = ()
 
     def summarize(self) -> str:
@@ -114,6 +114,7 @@ def select_evidence(*sources: Sequence[str], is_start: bool = True, has_ended: b
     If the application has ended, its last lines count although they report no error.
     """
     logs = [_parse_messages(number, lines) for number, lines in enumerate(sources)]
+    logs = [list(map(_demote_survived, log)) for log in logs] if has_ended else logs
     messages = [message for log in logs for message in log]
     # A running application also logs errors that it survives, and a start ends with its shutdown.
     errors = [
@@ -125,11 +126,7 @@ def select_evidence(*sources: Sequence[str], is_start: bool = True, has_ended: b
     lead = _find_lead(errors)
     candidates = _list_candidates(logs, errors, lead, has_ended=has_ended)
     lines = tuple(message.text for message in sorted(_limit(candidates)))
-    final = tuple(
-        message.text
-        for message in messages
-        if message.grade > Grade.ROUTINE and not _is_superseded(message, lead)
-    )
+    final = tuple(message.text for message in _list_final(messages, lead, has_ended=has_ended))
     if lead is None or not _stands_out(lead, errors):
         return Evidence(lines, final_errors=final)
     quote = " ".join(message.text for message in (lead, *_list_details(logs[lead.source], lead)))
@@ -246,11 +243,24 @@ def _find_lead(errors: Sequence[_Message]) -> _Message | None:
     return min(firsts, key=lambda message: message.following)
 
 
-def _is_superseded(message: _Message, lead: _Message | None) -> bool:
-    """Return whether the application has outlived a message, and has then reported a graver error."""
-    if lead is None or message.grade >= lead.grade:
-        return False
-    return message.source != lead.source or message.position < lead.position
+def _list_final(messages: Sequence[_Message], lead: _Message | None, *, has_ended: bool) -> list[_Message]:
+    """Return the messages, other than warnings, that the application has not evidently outlived."""
+    notable = [message for message in messages if message.grade > Grade.ROUTINE]
+    if lead is None:
+        return [message for message in notable if message.following < FINAL_LINES]
+    later = [item for item in notable if item.source == lead.source and item.position >= lead.position]
+    if has_ended and lead.grade < Grade.EXCEPTION:
+        last = [item for item in later if item.following < FINAL_LINES]
+        # Without a label, only its place distinguishes an error from a remark.
+        if all(item.grade < lead.grade for item in (last if lead.grade is Grade.ERROR else last[-1:])):
+            return last[-1:]
+    return [*later, *(item for item in notable if item.source != lead.source and item.grade >= lead.grade)]
+
+
+def _demote_survived(message: _Message) -> _Message:
+    """Return an exception as an ordinary error if the application has long continued after it."""
+    is_survived = message.grade is Grade.EXCEPTION and message.following >= 2 * FINAL_LINES
+    return message._replace(grade=Grade.ERROR) if is_survived else message
 
 
 def _stands_out(lead: _Message, errors: Sequence[_Message]) -> bool:

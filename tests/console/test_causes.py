@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import pytest
@@ -37,10 +38,15 @@ TYPO = CauseEntry(
     ),
     cause=Statement(section="cause", id="log-line", values={"line": LINE}),
     advice=RETRY,
+    is_proved=False,
+    output=f"<b>reading the settings</b>\n{LINE}",
     explains=Explained(tags=[TAG], reasons={"groupware": [0, 1]}),
 )
 DISK_FULL = replace(
-    TYPO, cause=Statement(section="cause", id="disk-full", values={"path": "/mnt/DIR1"}), advice=FREE_SPACE
+    TYPO,
+    cause=Statement(section="cause", id="disk-full", values={"path": "/mnt/DIR1"}),
+    advice=FREE_SPACE,
+    is_proved=True,
 )
 NODE_LOST = CauseEntry(
     kind="node-lost",
@@ -75,6 +81,8 @@ def test_phone_shows_cause_and_advised_action_without_scrolling(
     page = window.page
     assert cause in page.text_content("#headline")
     assert cause in page.title()
+    assert bool(re.search("because|原因", page.text_content("#headline"))) is entry.is_proved
+    assert page.inner_text(".fault .evidence") == entry.output
     assert page.inner_text("#remedy code") == entry.advice.command
     box = page.locator(f"#remedy {action}").bounding_box()
     assert box["y"] + box["height"] <= PHONE["height"]

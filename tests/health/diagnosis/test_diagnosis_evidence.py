@@ -34,6 +34,7 @@ from tests.support.virtual_cluster import VirtualCluster, cluster_toml, simulate
 __all__ = ["application"]
 
 FULL = Observation(id="disk-full", values={"path": "/data"})
+ENOSPC = "No space left on device"
 IN_USE = "WARNING: cannot bind 0.0.0.0:9100: Address already in use"
 
 
@@ -47,6 +48,22 @@ def select(**fields: Any) -> Cause:
 def test_full_disk_without_agreeing_error_is_only_observed(lines: list[str]) -> None:
     cause = select(lines=lines, filesystems=[disk(0)])
     assert (cause.is_fact, cause.observations, cause.lines) == (False, [FULL], lines)
+
+
+@pytest.mark.parametrize(
+    ("lines", "is_proved"),
+    [
+        ([f"cp: {ENOSPC}"], True),
+        ([f"cp: {ENOSPC}", "the start has failed"], True),
+        ([f"ERROR: {ENOSPC}", "INFO stopping", "stopped"], True),
+        ([f"cp: {ENOSPC}", "the journal is too old"], False),
+        ([f"ERROR: {ENOSPC}", "INFO loading", "ERROR: the journal is too old"], False),
+        ([f"OSError: {ENOSPC}", *["INFO loading"] * 10, "the journal is too old"], False),
+    ],
+)
+def test_error_that_application_has_outlived_proves_nothing(lines: list[str], is_proved: bool) -> None:
+    cause = select(lines=lines, filesystems=[disk(0)])
+    assert (cause.is_fact, cause.observations) == (is_proved, [] if is_proved else [FULL])
 
 
 def test_failure_of_kits_own_action_proves_full_disk() -> None:

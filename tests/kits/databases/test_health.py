@@ -202,3 +202,13 @@ def test_absent_bind_address_is_bound_or_fails_restore(mariadb_or_mysql: Databas
         database.restore()
         (server,) = asyncio.run(database.kit().server.processes())
         assert tcp_listeners(server) == {(ip_address(ABSENT_ADDRESS), port)}
+
+
+@pytest.mark.parametrize("directory", ["log", "elsewhere"])
+def test_log_of_postgresqls_collector_is_among_the_traces(postgresql: Postgresql, directory: str) -> None:
+    postgresql.configure(f"logging_collector = on\nlog_directory = '{directory}'\nhba_file = '/dev/null'")
+    kit = postgresql.kit()
+    with pytest.raises(KitError):
+        asyncio.run(kit.restore())
+    logs = [log for path in kit.traces().files for log in path.glob("*.log")]
+    wait_until(lambda: any("contains no entries" in log.read_text() for log in logs))
