@@ -94,6 +94,7 @@ class ActionFinished:
     failing_ms: int = 0  # For a failed check: the time since the first of the failed or hung attempts began.
     inferred: bool = False  # Whether the check did not run because of its `CheckGate`. It is then never OK.
     output: str = ""  # The output that explains `detail`. See `agent.core.text.output`.
+    serves: bool = False  # For a failed check: whether the resource still does its work.
 
 
 @dataclass(frozen=True)

@@ -142,6 +142,7 @@ class ResourceReport:
     action: Action | None = None  # the action in progress
     why: str = ""  # why the state is failed or unknown, shortened by `shorten_reason`
     output: str = ""  # the output that explains `why`, shortened likewise
+    serves: bool = False  # whether the resource still does its work, although it has failed
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -66,6 +66,7 @@ NEW_ENUM_MEMBERS: dict[Enum, NewEnumMember] = {}
 # with `OLDEST_SUPPORTED_VERSION` is always sent, so it must be safe for an older agent to ignore it.
 NEW_FIELDS: dict[tuple[type, str], int] = {
     (ResourceReport, "output"): OLDEST_SUPPORTED_VERSION,  # It is only displayed.
+    (ResourceReport, "serves"): OLDEST_SUPPORTED_VERSION,  # It is only displayed.
 }
 # The message and command types that the previous release lacks, with the version that introduced them.
 NEW_MESSAGE_TYPES: dict[type, int] = {}

@@ -143,6 +143,7 @@ class ResourceRecord:
     runs: bool = False
     responds: bool = False
     lingers: bool = False
+    serves: bool = False  # Only a check or a restore changes this, and only reports depend on it.
     track: TrackResult | None = None  # the latest result of its health check, if the resource is `tracked`
     finding: ProbeFinding = ProbeFinding.ABSENT
     is_assumed_absent: bool = False  # whether no conclusive check supports the finding ABSENT yet

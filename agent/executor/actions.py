@@ -83,6 +83,7 @@ class _RunningAction:
     progress: str = ""  # The kit's most recent progress message.
     command_output: str = ""  # The output of the command whose failure has made the action fail.
     responds: bool = False  # See `ActionFinished`.
+    serves: bool = False  # See `ActionFinished`.
     inferred: bool = False  # See `ActionFinished`.
 
     def start_timer(self, now_s: float) -> None:
@@ -295,6 +296,7 @@ class ActionRunner:
             if request.action is Action.CHECK:
                 self.check_durations_ms[request.tag] = running.took_ms
             running.command_output = _find_command_output(task)
+            running.serves = not task.cancelled() and task.exception() is None and task.result().serves
             outcome, reason, output, fault = _classify_result(kit, task, request, cancelled=cancelled.done())
             self._report_result(request, outcome, reason, output, fault=fault)
 
@@ -417,6 +419,7 @@ class ActionRunner:
                 fault,
                 more,
                 responds=running.responds,
+                serves=running.serves,
                 runs=is_failed_check and kit is not None and has_processes(request.tag, kit),
                 lingers=bool(remnants),
                 failing_ms=self._measure_failure(running, outcome),

@@ -4,6 +4,8 @@ The verdict, the health state, the availability report and the notifications all
 
 Invariants:
 - A hierarchy counts as serving only if its owner is reachable and reports it as running or draining.
+- A hierarchy does not count as interrupted while an unreachable node may have a majority for it.
+- A failed resource that still does its work, such as a mirror without its local disk, interrupts nothing.
 - Planned work stops counting as planned as soon as it fails or cannot continue.
 """
 
@@ -37,6 +39,18 @@ def failed_on(hierarchy: HierarchyView, node: str) -> list[str]:
     return [tag for tag, status in states if status is not None and status.state == "OSF"]
 
 
+def list_impaired(hierarchy: HierarchyView) -> list[str]:
+    """Return the tags of the resources that have failed on the owner, but still do their work."""
+    states = ((resource.tag, resource.nodes.get(hierarchy.owner or "")) for resource in hierarchy.resources)
+    return [tag for tag, status in states if status is not None and status.serves]
+
+
+def list_broken(hierarchy: HierarchyView) -> list[str]:
+    """Return the tags of the resources that have failed on the owner and do no work, dependencies first."""
+    impaired = list_impaired(hierarchy)
+    return [tag for tag in failed_on(hierarchy, hierarchy.owner or "") if tag not in impaired]
+
+
 def list_withheld(status: StatusReport, hierarchy: HierarchyView) -> list[str]:
     """Return the tags of the resources that a guided operation keeps from running on a reachable owner."""
     owner = hierarchy.owner or ""
@@ -60,9 +74,17 @@ def find_first_protection(status: StatusReport, hierarchy: HierarchyView) -> Ope
     return None
 
 
+def may_run_unseen(hierarchy: HierarchyView) -> bool:
+    """Return whether a hierarchy that no reachable node runs may be running beyond a partition."""
+    authority = hierarchy.authority
+    if authority is None or not authority.may_be_elsewhere or hierarchy.held or hierarchy.term == 0:
+        return False
+    return all(view.phase in {"probing", "stopped", "unknown"} for view in hierarchy.nodes.values())
+
+
 def service_state(status: StatusReport, hierarchy: HierarchyView) -> str:
     """Return `SERVING`, `INTERRUPTED`, or `UNKNOWN` if the reporting node has no evidence for either."""
-    if status.removed_by or status.may_be_clone:
+    if status.removed_by or status.may_be_clone or may_run_unseen(hierarchy):
         return UNKNOWN
     if hierarchy.owner is None:
         return INTERRUPTED
@@ -71,7 +93,7 @@ def service_state(status: StatusReport, hierarchy: HierarchyView) -> str:
         return _state_without_owner(status, hierarchy)
     if owner.phase == "probing" and owner.waits is None:
         return UNKNOWN
-    failed = failed_on(hierarchy, hierarchy.owner)
+    failed = list_broken(hierarchy)
     down = [*failed, *_tags_of_paths(hierarchy, "failed"), *list_withheld(status, hierarchy)]
     if interrupts_service(hierarchy.resources, down):
         return INTERRUPTED
@@ -102,8 +124,8 @@ def is_planned(status: StatusReport, hierarchy: HierarchyView) -> bool:
     if hierarchy.maintenance is not None:
         return _owner_standing(status, hierarchy) != "lost"
     if hierarchy.move is None or not hierarchy.move.planned:
-        failed = failed_on(hierarchy, hierarchy.owner or "")
-        return is_down_for_restart(hierarchy) and not interrupts_service(hierarchy.resources, failed)
+        is_broken = interrupts_service(hierarchy.resources, list_broken(hierarchy))
+        return is_down_for_restart(hierarchy) and not is_broken
     if hierarchy.owner is not None:
         return (
             not failed_on(hierarchy, hierarchy.owner) or hierarchy.nodes[hierarchy.owner].phase == "stopping"

@@ -43,6 +43,7 @@ from agent.health.service_state import (
     health_during_restart,
     lacks_arbiter,
     list_barred,
+    may_run_unseen,
     service_state,
     standbys,
 )
@@ -78,6 +79,8 @@ def compute_verdict(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
         advice = Advice(id="stop-clone", command="systemctl disable --now kagemusha")
         return Verdict(id="may-be-clone", tone="unknown", values={"node": status.node}, advice=[advice])
     verdict = _with_failure_expiry(hierarchy, _phase_verdict(status, hierarchy))
+    if verdict.tone == "down" and may_run_unseen(hierarchy):
+        verdict = replace(verdict, tone="unknown")
     for record in status.operations:
         if record.hierarchy == hierarchy.name:
             verdict = _with_operation(record, verdict)

@@ -260,7 +260,7 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
         if state.is_read_only:
             return Check.failed(f"{self._spec.device} is read-only")
         if failure := self._local_disk_failure(state):
-            return Check.failed(failure)
+            return Check.failed(failure, serves=self._writes_remotely(state))
         source = self._controls.source
         warning = (
             ""
@@ -608,6 +608,14 @@ class MirrorKit(Kit[MirrorParameters], FindsObstacles, HasDiskFormat):
         if source is not None and source.disk_stalled_ms >= DISK_HUNG_TIMEOUT_MS:
             return f"{path} has not responded for {source.disk_stalled_ms / 1_000:.0f} s"
         return ""
+
+    def _writes_remotely(self, state: ArrayState) -> bool:
+        """Return whether md has given up the local disk, and continues on the in-sync leg of a target."""
+        local = state.member(self._spec.disk_name)
+        has_target = any(
+            member is not local and member.in_sync and not member.faulty for member in state.members
+        )
+        return has_target and (local is None or local.faulty or local.bad_blocks)
 
     def _disk_details(self) -> dict[str, Any]:
         if self._in_use_error:

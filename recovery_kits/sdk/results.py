@@ -116,6 +116,8 @@ class Check:
     # What the application, a script or a check has printed. Operators see it after `why`, but it does not
     # leave the hosts. See `Kit.separates_output`.
     output: str = field(default="", compare=False)
+    # The resource has failed and needs another node, but still does its work, so the service is not down.
+    serves: bool = False
 
     @classmethod
     def ok(cls) -> Check:
@@ -123,13 +125,14 @@ class Check:
         return cls(Health.OK)
 
     @classmethod
-    def failed(cls, why: str, *, everywhere: bool = False, output: str = "") -> Check:
+    def failed(cls, why: str, *, everywhere: bool = False, output: str = "", serves: bool = False) -> Check:
         """Return the result for a resource that has definitely failed or is not in service on this node.
 
         The agent tries local recovery and then a failover. Set `everywhere` if the failure affects every
-        node, in which case the agent only raises an alarm.
+        node, in which case the agent only raises an alarm. Set `serves` if the resource still does its work
+        despite the failure. That changes only what the agent reports.
         """
-        return cls(Health.FAILED, why, everywhere, output=output)
+        return cls(Health.FAILED, why, everywhere, output=output, serves=serves)
 
     @classmethod
     def drifted(cls, why: str) -> Check:

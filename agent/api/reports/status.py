@@ -68,6 +68,7 @@ class ResourceOnNode(msgspec.Struct, frozen=True, kw_only=True):
     why: str = ""
     output: str = ""  # The output of the application, script or check with which `why` ends.
     progress: str = ""  # Progress of the running action. Only the node that runs the action reports it.
+    serves: bool = False  # The state is "OSF", but the resource still does its work.
 
 
 class ResourceView(msgspec.Struct, frozen=True, kw_only=True):
@@ -262,6 +263,8 @@ class AuthorityView(msgspec.Struct, frozen=True, kw_only=True):
     # Time until the lease expires unless it is renewed. None if the node holds no lease or needs none.
     left_ms: int | None
     votes: dict[str, VoteView]  # By node name, plus "(arbiter)". Voters whose vote is unknown are omitted.
+    # A node that the reporting node cannot reach may have a majority, and so may be running the hierarchy.
+    may_be_elsewhere: bool = False
 
 
 class ClientPathView(msgspec.Struct, frozen=True, kw_only=True):

@@ -203,7 +203,7 @@ def _count(
             absent[ARBITER] = Absence.EXCLUDED
         elif (absence := _arbiter_absence(context, name, present if user is None else [user])) is not None:
             absent[ARBITER] = absence
-        elif name is not None and owner is not None and _is_arbiter_bound(context, name, owner, at):
+        elif name is not None and owner is not None and is_arbiter_bound(context, name, owner, at):
             absent[ARBITER] = Absence.BOUND
         else:
             present.append(ARBITER)
@@ -283,7 +283,7 @@ def _arbiter_absence(context: NodeContext, name: HierarchyId | None, users: list
     return absence
 
 
-def _is_arbiter_bound(context: NodeContext, name: HierarchyId, owner: NodeId, at: Instant) -> bool:
+def is_arbiter_bound(context: NodeContext, name: HierarchyId, owner: NodeId, at: Instant) -> bool:
     """Return whether `owner` would have to wait for a promise that the arbiter has made to another node."""
     state = context.state
     arbiter = state.quorum.seats[name].arbiter

@@ -136,12 +136,18 @@ def _apply_while_not_stopping(
         return []
     if finished.action is not Action.CHECK or result.outcome in {Outcome.OK, Outcome.FAILED}:
         record.runs, record.responds = result.runs or result.responds, result.responds
+    had_served = record.serves
+    is_news = finished.action is not Action.RECOVER and result.outcome not in {
+        Outcome.UNKNOWN,
+        Outcome.CANCELLED,
+    }
+    record.serves = result.serves if is_news else had_served
     match finished.action:
         case Action.CHECK if not record.probed or machine.state.goal is Goal.PROBE:
             _apply_probe(record, result)
             return []
         case Action.CHECK if record.watched and record.activity is not Activity.ACTIVE:
-            return _apply_check_after_failure(machine, spec, record, result)
+            return _apply_check_after_failure(machine, spec, record, result, had_served=had_served)
         case Action.CHECK | Action.REASSERT:
             has_result = result.outcome is not Outcome.TIMED_OUT
             if record.doubted_at is not None and finished.since >= record.doubted_at and has_result:
@@ -225,10 +231,17 @@ def _repair_drift(
 
 
 def _apply_check_after_failure(
-    machine: HierarchyMachine, spec: Resource, record: ResourceRecord, result: ActionFinished
+    machine: HierarchyMachine,
+    spec: Resource,
+    record: ResourceRecord,
+    result: ActionFinished,
+    *,
+    had_served: bool,
 ) -> list[Effect]:
-    """Apply the check of a resource that is known to have failed. Only a check that passes is news."""
+    """Apply the check of a failed resource. It is news only if it passes, or if the serving ends."""
     record.check_at, record.doubted_at = machine.next_check(spec, result.at), None
+    if had_served and not record.serves and result.outcome is not Outcome.OK:
+        return [_notify_failure(machine, spec, result.detail or "quick-check timed out", result)]
     has_passed = result.outcome is Outcome.OK and result.fault is not Fault.IN_PART
     return _apply_check(machine, spec, record, result) if has_passed else []
 
@@ -279,11 +292,7 @@ def _mark_failed(
         reason = f"{reason}; it cannot start until you run: kage start {stopped}"
     record.failed_why, record.unknown_why, record.timeouts, record.activity = reason, "", 0, Activity.UNKNOWN
     record.doubted_at, record.watched, record.fault = None, True, Fault.HERE
-    took_ms = result.failing_ms if result.failing_ms >= 1_000 else None  # This dates the outage back.
-    text = with_output(reason, result.output)
-    effects: list[Effect] = [
-        machine.notify(at, Kind.RESOURCE_FAILED, Severity.ALARM, text, tag=spec.tag, took_ms=took_ms)
-    ]
+    effects = [_notify_failure(machine, spec, reason, result)]
     window_start = at - spec.recovery_window_ms
     record.recoveries = [recovered_at for recovered_at in record.recoveries if recovered_at > window_start]
     if spec.notify_only:
@@ -305,6 +314,16 @@ def _mark_failed(
     return effects
 
 
+def _notify_failure(machine: HierarchyMachine, spec: Resource, reason: str, result: ActionFinished) -> Effect:
+    """Return the notice of a failed check. It is only a warning while the resource still does its work."""
+    text = with_output(reason, result.output)
+    if result.serves:
+        return machine.notify(result.at, Kind.RESOURCE_FAILED, Severity.WARNING, text, tag=spec.tag)
+    took_ms = result.failing_ms if result.failing_ms >= 1_000 else None  # This dates the outage back.
+    severity = Severity.INFO if machine.state.hands_off else Severity.ALARM
+    return machine.notify(result.at, Kind.RESOURCE_FAILED, severity, text, tag=spec.tag, took_ms=took_ms)
+
+
 def _mark_failed_in_maintenance(
     machine: HierarchyMachine, spec: Resource, reason: str, at: Instant
 ) -> list[Effect]:
@@ -322,7 +341,8 @@ def _mark_failed_in_maintenance(
     text = attach_output(
         message("failed-in-maintenance", why=reason, hierarchy=machine.spec.name), record.output
     )
-    return [] if had_failed else [machine.notify(at, Kind.RESOURCE_FAILED, Severity.INFO, text, tag=spec.tag)]
+    severity = Severity.WARNING if record.serves else Severity.INFO
+    return [] if had_failed else [machine.notify(at, Kind.RESOURCE_FAILED, severity, text, tag=spec.tag)]
 
 
 def _apply_recover(

@@ -37,6 +37,7 @@ class ResourceReports:
                 record.unknown_why,
                 record.output,
                 record.stopped,
+                record.serves,
                 record.finding,
                 _displayed_action(record.running),
             )
@@ -74,6 +75,7 @@ def _build_report(tag: Tag, record: ResourceRecord, goal: Goal) -> ResourceRepor
         action=_displayed_action(record.running),
         why=shorten_reason(reason),
         output="" if reason in ("", STRAY, STOPPED_BY_OPERATOR) else shorten_reason(record.output),
+        serves=record.serves and state is ResourceState.OSF and goal is Goal.UP,
     )
 
 

@@ -87,12 +87,14 @@ def availability(
     until: float,
     tags: Collection[str] = (),
     resources: Sequence[ResourceView] = (),
+    may_run_unseen: bool = False,
 ) -> AvailabilityView:
     """Compute the uptime, downtime and outages of a hierarchy between `since` and `until`.
 
     `unreachable` lists the nodes whose latest events could not be fetched. `tags` lists the hierarchy's
     resources, because the events of a load balancer's pools name only the resource. Without `resources`,
-    the failure of any resource counts as an outage.
+    the failure of any resource counts as an outage. `may_run_unseen` means that an unreachable node may be
+    running the hierarchy, so the time since it was last seen in service is not known to be an outage.
     """
     runs = {node: list(_agent_runs(node, events, unreachable)) for node in events}
     changes = [
@@ -101,6 +103,8 @@ def availability(
         for change in _state_changes(hierarchy, tags, node, runs[node], resources=resources)
     ]
     pieces = _with_observations(_cluster_spans(changes), hierarchy, resources, runs)
+    if may_run_unseen:
+        pieces = _doubt_last_outage(list(pieces))
     if _includes_first_start(hierarchy, events):
         pieces = dropwhile(lambda span: span.kind != UP, pieces)
         before = "the hierarchy had not been in service yet"
@@ -126,6 +130,17 @@ def availability(
 
 
 _KINDS = (UP, FAILURE, PLANNED, UNKNOWN)
+
+
+def _doubt_last_outage(spans: Sequence[_Span]) -> Iterator[_Span]:
+    last_up = max((index for index, span in enumerate(spans) if span.kind == UP), default=-1)
+    for index, span in enumerate(spans):
+        is_doubtful = index > last_up and span.kind == FAILURE
+        yield (
+            _Span(span.since, UNKNOWN, "an unreachable node may be running the hierarchy")
+            if is_doubtful
+            else span
+        )
 
 
 def _includes_first_start(hierarchy: str, events: Events) -> bool:
@@ -309,7 +324,9 @@ class _ResourceStates:
             if event.kind in _START_EVENTS:
                 return UP, ""
             return (kind, "") if kind == OFF else (_STOP_EVENTS[event.kind], event.text)
-        if event.tag is None or not (event.kind == "resource-failed" or _is_repair(event)):
+        # A warning reports the failure of a resource that still does its work.
+        is_failure = event.kind == "resource-failed" and event.severity != "warning"
+        if event.tag is None or not (is_failure or _is_repair(event)):
             return kind, ""
         was_interrupted = interrupts_service(self._resources, self._failed)
         if _is_repair(event):

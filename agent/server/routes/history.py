@@ -26,6 +26,7 @@ from agent.api.transport.responses import HttpError, to_json
 from agent.config.toml.spelling import fold
 from agent.decoding import convert
 from agent.health.history.availability import availability, measure_outage_ms
+from agent.health.service_state import may_run_unseen
 from agent.server.backend.backend import Backend
 from agent.server.backend.evidence import current_health
 from agent.server.openapi import Operation, TimeoutWrapper, console_get
@@ -130,7 +131,10 @@ def _compute_availability(
     views = list[AvailabilityView]()
     for hierarchy in hierarchies:
         tags = {resource.tag for resource in hierarchy.resources}
-        views.append(compute(hierarchy.name, tags=tags, resources=hierarchy.resources))
+        is_unseen = may_run_unseen(hierarchy)
+        views.append(
+            compute(hierarchy.name, tags=tags, resources=hierarchy.resources, may_run_unseen=is_unseen)
+        )
         yield
     return views
 

@@ -294,6 +294,7 @@ def _resource_on(
         action=report.action.value if report.action else None,
         why=report.why,
         output=report.output,
+        serves=report.serves,
         progress=agent.progress_of(tag) if node == agent.me else "",
     )
 

@@ -13,7 +13,7 @@ from agent.core.authority.contract import AuthorityStatus
 from agent.core.authority.election import ARBITER
 from agent.core.authority.state import ElectionState
 from agent.core.effects import Kind
-from agent.core.enums import Quorum, Reason
+from agent.core.enums import PeerStanding, Quorum, Reason
 from agent.core.ids import FOREVER, NEVER, HierarchyId, Instant, NodeId, later
 from agent.core.messages import HierarchyReport, Register
 from agent.core.model import Cluster, Hierarchy
@@ -63,7 +63,31 @@ def authority_view(node: Node, name: HierarchyId, at: Instant) -> AuthorityView 
     authority, margin_ms = node.context.authority, node.state.cluster.margin_ms
     standing, until = authority.status(name, at), later(authority.safe_until(name), -margin_ms)
     left_ms = until - at if standing is AuthorityStatus.HELD and until < FOREVER else None
-    return AuthorityView(standing=standing.value, left_ms=left_ms, votes=dict(_votes(node, name, at)))
+    return AuthorityView(
+        standing=standing.value,
+        left_ms=left_ms,
+        votes=dict(_votes(node, name, at)),
+        may_be_elsewhere=_may_be_elsewhere(node, name, at),
+    )
+
+
+def _may_be_elsewhere(node: Node, name: HierarchyId, at: Instant) -> bool:
+    """Return whether an unreachable node could have a majority, for all that this node knows."""
+    state, cluster = node.state, node.state.cluster
+    reachable = [peer for peer, record in state.peers.items() if record.standing is PeerStanding.ALIVE]
+    gone = [peer for peer, record in state.peers.items() if record.standing is PeerStanding.LEFT]
+    unseen = set(node.context.machines[name].spec.nodes).difference([state.me], reachable, gone)
+    if not unseen:
+        return False
+    # A peer would report a new owner, but not that it still receives the heartbeats of the current one.
+    known = 1 + (0 if node.context.authority.register(name).owner in unseen else len(reachable))
+    arbiter = state.quorum.seats[name].arbiter
+    # An owner turns to the arbiter only after it has lost this node, so an earlier response proves nothing.
+    heard_at = max(path.heard_at for peer in unseen for path in state.peers[peer].paths.values())
+    is_current = arbiter.read and arbiter.known_at > heard_at + 2 * cluster.heartbeat.dead_after_ms
+    if cluster.arbiter and is_current and not arbiter.trouble:
+        known += not vote_count.is_arbiter_bound(node.context, name, state.me, at)
+    return cluster.voters - known - len(gone) >= cluster.votes_needed
 
 
 def is_hold_committed(node: Node, name: HierarchyId) -> bool:

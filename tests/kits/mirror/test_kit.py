@@ -19,7 +19,7 @@ from recovery_kits.linux.obstacles import StopScope
 from recovery_kits.mirror import MirrorKit
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.md.array import Array
-from recovery_kits.mirror.md.sysfs import ArrayState
+from recovery_kits.mirror.md.sysfs import ArrayState, MemberState
 from recovery_kits.mirror.parameters import MirrorParameters
 from recovery_kits.mirror.source import DISK_HUNG_TIMEOUT_MS
 from tests.kits.fakes import ScriptedRunner
@@ -257,6 +257,25 @@ async def test_quick_check_fails_without_writable_array_on_healthy_local_disk(
     check = await world.kit.quick_check()
     assert check.health is Health.FAILED
     assert why in check.why
+
+
+@pytest.mark.parametrize(
+    ("members", "serves"),
+    [
+        ((member("nbd0"),), True),
+        ((member("sdx", faulty=True, in_sync=False), member("nbd0")), True),
+        ((member("sdx", bad_blocks=True), member("nbd0")), True),
+        ((member("sdx", bad_blocks=True),), False),
+        ((member("sdx", faulty=True, in_sync=False), member("nbd0", in_sync=False)), False),
+    ],
+)
+@on_loop
+async def test_mirror_without_local_disk_serves_only_on_in_sync_target(
+    world: World, members: tuple[MemberState, ...], serves: bool
+) -> None:
+    world.running = replace(RUNNING, members=members)
+    check = await world.kit.quick_check()
+    assert (check.health, check.serves) == (Health.FAILED, serves)
 
 
 @on_loop
