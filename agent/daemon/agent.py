@@ -91,7 +91,7 @@ from agent.runtime.notice_replication import NoticeReplicator
 from agent.runtime.path_monitor import PathMonitor
 from agent.runtime.platform import REAL_PLATFORM, Platform
 from agent.runtime.self_fencing import SelfFenceTimers
-from agent.runtime.supervisor import Job, Supervisor, critical, restartable
+from agent.runtime.supervisor import Job, Supervisor, critical, for_takeover, restartable
 from agent.runtime.timer_stamps import TimerStamps
 from agent.runtime.view import ClusterView
 from agent.storage.notice_log import EVENTS_FILE, NoticeLog
@@ -467,18 +467,18 @@ class Agent:
             restartable("notices", self.notices.run),
             restartable("notify", self._notify),
             restartable("history", self.history.run),
-            restartable("readiness", self.readiness.run),
-            restartable("shortfalls", self.readiness.known.run),
+            for_takeover("readiness", self.readiness.run),
+            for_takeover("shortfalls", self.readiness.known.run),
             restartable("file history", self.readiness.application_files.history.run),
             restartable("switchback", partial(self.move_targets.run, self.moves)),
             restartable(
                 "outages", PlannedOutages(self.node, self.history.notices_by_node, self.notices.add).run
             ),
-            restartable("operations", self.operations.records.run),
+            for_takeover("operations", self.operations.records.run),
             restartable("paths", self.path_monitor.run),
             restartable("client paths", self.client_paths.run),
-            restartable("aws", self._kits.keep_warm),
-            restartable("arbiter", self.external.warm_up),
+            for_takeover("aws", self._kits.keep_warm),
+            for_takeover("arbiter", self.external.warm_up),
         )
 
     async def _notify(self) -> None:

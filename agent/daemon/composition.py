@@ -40,7 +40,7 @@ from agent.reconfig.drift import HierarchyConflicts
 from agent.reconfig.forced_quorum import ForcedQuorum
 from agent.reconfig.reload import Reloader
 from agent.runtime.approvals import Approvals
-from agent.runtime.supervisor import Job, restartable
+from agent.runtime.supervisor import Job, for_takeover, restartable
 from agent.server.backend.backend import Backend
 from agent.server.backend.core_commands import CoreCommands
 from agent.server.backend.explain import Explainer
@@ -76,7 +76,7 @@ def build_jobs(agent: Agent, reloader: Reloader, socket_path: Path, staging: Sta
     jobs = [
         restartable("api", partial(serve, backend, socket_path)),
         restartable("console api", partial(serve_console, backend, console)),
-        restartable("configurations", services.config_coordinator.run),
+        for_takeover("configurations", services.config_coordinator.run),
         restartable("announcements", services.announcements.run),
         restartable("cluster name check", services.collision_detector.run),
         restartable("topology", services.topology.run),
@@ -108,9 +108,9 @@ def build_jobs(agent: Agent, reloader: Reloader, socket_path: Path, staging: Sta
         )
         connections = ConnectionTracker(agent.context, lambda: agent.kits, agent.report_changed)
         jobs.append(restartable("connections", connections.run))
-        jobs.append(restartable("flows", ReplicatedFlows(agent.context, agent.flows).run))
-        jobs.append(restartable("balancer overrides", OverrideSync(agent.context, lambda: agent.kits).run))
-        jobs.append(restartable("gateways", GatewayService(agent.context, lambda: agent.kits).run))
+        jobs.append(for_takeover("flows", ReplicatedFlows(agent.context, agent.flows).run))
+        jobs.append(for_takeover("balancer overrides", OverrideSync(agent.context, lambda: agent.kits).run))
+        jobs.append(for_takeover("gateways", GatewayService(agent.context, lambda: agent.kits).run))
         account = AccountMonitor(
             agent.context,
             agent.aws,
@@ -127,12 +127,12 @@ def build_jobs(agent: Agent, reloader: Reloader, socket_path: Path, staging: Sta
             restartable("unused routes", UnusedRoutes(agent.context, agent.aws).run),
             restartable("missed addresses", missed_addresses.run),
             restartable("waiting clients", WaitingClientsMonitor(agent.context, lambda: agent.kits).run),
-            restartable("store check", partial(agent.store_check.run, agent.readiness.check_soon)),
+            for_takeover("store check", partial(agent.store_check.run, agent.readiness.check_soon)),
             restartable(
                 "unfinished commands", UnfinishedCommands(agent.context, agent.operations.records).run
             ),
             restartable("backups", partial(services.backups.run, socket_path)),
-            restartable("settings", follower.run),
+            for_takeover("settings", follower.run),
         ]
         needs = agent.readiness.needs
         certificates = CertificateMonitor(agent.context, needs.scope, needs.compared)

@@ -163,6 +163,8 @@ class BackgroundTasks:
             TaskKind.STAND_BY: kit.stand_by,
             TaskKind.WITHDRAW: kit.withdraw,
         }[task_kind]
+        # A takeover needs the preparations of a standby, and the replication of the owner.
+        is_for_takeover = task_kind is TaskKind.STAND_BY or (task_kind is TaskKind.ATTEND and kit.replicated)
         for failures in range(1 << 62):
             try:
                 await method()
@@ -175,12 +177,12 @@ class BackgroundTasks:
                     mark_output(reason, output),
                 )
                 delay_s = RETRY_BACKOFF_S[min(failures, len(RETRY_BACKOFF_S) - 1)]
-                self._conditions.set(
-                    Kind.DUTY_BROKE,
+                self._conditions.note_task_failure(
                     f"{tag}/task",
                     attach_output(
                         message("kit-task-failed", tag=tag, task=task_kind.value, why=reason), output
                     ),
+                    needed_as=f"{tag}/{task_kind.value}" if is_for_takeover else "",
                     tag=tag,
                     severity=Severity.WARNING,
                     announce=failures == 0,

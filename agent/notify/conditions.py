@@ -6,6 +6,7 @@ outlasts an agent restart is found and reported again.
 
 Invariants:
 - A transition emits the event, so a caller may report its finding after every check.
+- One rule decides when a failing task endangers a takeover, for the tasks of the agent and of the kits.
 """
 
 from __future__ import annotations
@@ -19,13 +20,16 @@ from agent.api.reports.condition_view import ConditionView
 from agent.core.conditions import Condition
 from agent.core.effects import Kind, Notice, Severity, notify
 from agent.core.ids import FOREVER, HierarchyId, Tag
-from agent.core.text.phrases import Text
+from agent.core.text.phrases import Phrase, Text
 from agent.i18n import in_english
 from agent.system.clock import boottime_ms
 
 DAY_MS = 86_400_000
 MAX_TEXT_CHARS = 1_000  # The limit for each string in a view. The event has the whole text.
 MAX_SHARED_BYTES = 64 << 10
+# A task keeps failing once it has failed this many times, over at least this time, without a recovery.
+PERSISTENT_FAILURES, PERSISTENT_MS = 3, 45_000
+_ENDANGERS = "endangers_takeover"  # This value of a condition's phrase names the task that keeps failing.
 _WORST_FIRST = {"down": 0, "unknown": 1, "degraded": 2, "healthy": 3}
 
 
@@ -35,12 +39,19 @@ class _Entry(NamedTuple):
     expires_at: int
 
 
+class _FailureSeries(NamedTuple):
+    failures: int
+    began_at: int
+    expires_at: int
+
+
 class Conditions:
     """The active conditions of this node, other than those of the core. Use it only on the event loop."""
 
     def __init__(self, log: Callable[[Notice], object], redact: Callable[[str], str] = str) -> None:
         self._log, self._redact = log, redact
         self._entries = dict[tuple[Kind, str], _Entry]()
+        self._task_failures = dict[str, _FailureSeries]()  # by subject
 
     def active(self) -> list[Condition]:
         """Return the active conditions, oldest first."""
@@ -86,6 +97,45 @@ class Conditions:
         if announce:
             self._emit(condition, kind, severity or lasting.severity, text)
 
+    def note_task_failure(
+        self,
+        subject: str,
+        text: Phrase,
+        *,
+        lifetime_s: float,
+        needed_as: str = "",
+        tag: Tag | None = None,
+        severity: Severity | None = None,
+        announce: bool = False,
+        is_quiet: bool = False,
+    ) -> None:
+        """Record one failure of a background task, which counts as recovered after `lifetime_s` without one.
+
+        `needed_as` is the name for a page if a takeover needs the task. If such a task keeps failing, the
+        event is repeated as an alarm, and `find_endangering_task` recognizes the condition. With `is_quiet`,
+        there is no condition before that.
+        """
+        previous, now = self.get(Kind.DUTY_BROKE, subject), boottime_ms()
+        series = self._task_failures.get(subject)
+        if series is None or now >= series.expires_at or (previous is None and not is_quiet):
+            series = _FailureSeries(0, now, now)
+        series = _FailureSeries(series.failures + 1, series.began_at, now + round(lifetime_s * 1_000))
+        self._task_failures[subject] = series
+        if needed_as and series.failures >= PERSISTENT_FAILURES and now - series.began_at >= PERSISTENT_MS:
+            text, severity = Phrase({**text, _ENDANGERS: needed_as}), None
+            announce = previous is None or _ENDANGERS not in previous.text
+        elif is_quiet:
+            return
+        self.set(
+            Kind.DUTY_BROKE,
+            subject,
+            text,
+            tag=tag,
+            severity=severity,
+            announce=announce,
+            lifetime_s=lifetime_s,
+        )
+
     def clear(self, kind: Kind, subject: str, text: Text | None = None) -> None:
         """End a condition if it is active, and then emit the closing event with `text`, if that is given."""
         condition = self.get(kind, subject)
@@ -123,6 +173,11 @@ def condition_view(condition: Condition, node: str) -> ConditionView:
         text=in_english(text),
         phrase=None if isinstance(text, str) else text,
     )
+
+
+def find_endangering_task(view: ConditionView) -> str:
+    """Return the name of the task if a condition says that one which a takeover needs keeps failing."""
+    return str((view.phrase or {}).get(_ENDANGERS, ""))
 
 
 def limit_for_peers(views: Iterable[ConditionView]) -> list[ConditionView]:

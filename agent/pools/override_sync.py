@@ -20,6 +20,7 @@ import msgspec
 from agent.comm.rpc import Method, json_of
 from agent.config.load import digest_of
 from agent.core.ids import Tag
+from agent.core.text.phrases import message
 from agent.plan.pools.drain import EXPORT, MERGE
 from agent.runtime.context import ServiceContext
 from recovery_kits.contract import Kit, KitError
@@ -28,6 +29,7 @@ BALANCER_KIT = "haproxy"
 POLL_INTERVAL_S = 1.0  # The interval at which the local view of the peers is checked.
 SYNC_INTERVAL_S = 10.0
 KIT_TIMEOUT_S = 2.0
+TASK = "balancer overrides"
 
 _log = logging.getLogger(__name__)
 
@@ -89,6 +91,14 @@ class OverrideSync:
                 reason = str(error) or "the load balancer did not respond in time"
                 _log.warning("Cannot synchronize the drains and rule switches of %s: %s", tag, reason)
             self._failing.add((tag, verb))
+            self._context.conditions.note_task_failure(
+                f"{tag}/overrides",
+                message("kit-task-failed", tag=tag, task=TASK, why=verb),
+                lifetime_s=2 * SYNC_INTERVAL_S,
+                needed_as=TASK,
+                tag=tag,
+                is_quiet=True,
+            )
             return ""
         self._failing.discard((tag, verb))
         return output

@@ -3,7 +3,7 @@
 Invariants:
 - A failure of a critical task propagates, which terminates the process.
 - A failure of a restartable task affects no other task. The task is restarted with backoff.
-- A series of failures of one task raises one alarm.
+- A series of failures of one task raises one alarm, and a second one if it endangers a takeover.
 """
 
 from __future__ import annotations
@@ -43,6 +43,7 @@ class Job:
     name: str
     run: Run
     is_critical: bool
+    is_for_takeover: bool = False
 
 
 def critical(name: str, run: Run) -> Job:
@@ -53,6 +54,11 @@ def critical(name: str, run: Run) -> Job:
 def restartable(name: str, run: Run) -> Job:
     """Declare a job that is restarted after a failure. It must be safe to call `run` again."""
     return Job(name, run, is_critical=False)
+
+
+def for_takeover(name: str, run: Run) -> Job:
+    """Declare a restartable job that a takeover needs. An incident is opened if it keeps failing."""
+    return Job(name, run, is_critical=False, is_for_takeover=True)
 
 
 class Supervisor:
@@ -76,7 +82,7 @@ class Supervisor:
         supervising.add_done_callback(lambda _: first.cancel())
         return supervising
 
-    def report(self, name: str, error: Exception) -> int:
+    def report(self, name: str, error: Exception, *, is_for_takeover: bool = False) -> int:
         """Log a task's failure, and raise an alarm if it is the first of a series.
 
         Return the number of earlier failures in the series.
@@ -94,8 +100,12 @@ class Supervisor:
             self._conditions.set(
                 Kind.DUTY_BROKE, name, message("task-failed", task=name, why=cause), announce=True
             )
-        text, lifetime_s = message("task-failing", task=name, why=cause), _backoff_s(earlier) + STABLE_S
-        self._conditions.set(Kind.DUTY_BROKE, name, text, announce=False, lifetime_s=lifetime_s)
+        self._conditions.note_task_failure(
+            name,
+            message("task-failing", task=name, why=cause),
+            lifetime_s=_backoff_s(earlier) + STABLE_S,
+            needed_as=name if is_for_takeover else "",
+        )
         return earlier
 
     async def _keep_running(self, job: Job, attempt: asyncio.Task[None]) -> None:
@@ -110,7 +120,7 @@ class Supervisor:
             try:
                 await attempt
             except Exception as error:  # noqa: BLE001 (a defect in a feature must not stop the heartbeats)
-                earlier = self.report(job.name, error)
+                earlier = self.report(job.name, error, is_for_takeover=job.is_for_takeover)
             else:
                 self._conditions.clear(Kind.DUTY_BROKE, job.name)
                 return

@@ -48,3 +48,28 @@ def test_limit_for_peers_keeps_the_worst_condition() -> None:
     shared = limit_for_peers([*[view] * 500, msgspec.structs.replace(view, state="down")])
     assert shared[0].state == "down"
     assert len(shared) * 1_000 <= MAX_SHARED_BYTES
+
+
+@pytest.mark.parametrize(
+    ("times_s", "needed_as", "endangers"),
+    [
+        ((0, 20, 44), "sync", False),
+        ((0, 20, 45), "sync", True),
+        ((0, 20, 45), "", False),
+        ((0, 50), "sync", False),
+        ((0, 20, 90, 100), "sync", False),
+    ],
+)
+@pytest.mark.parametrize("is_quiet", [False, True])
+def test_only_needed_task_that_keeps_failing_endangers_takeover(
+    monkeypatch: pytest.MonkeyPatch, times_s: tuple[int, ...], needed_as: str, endangers: bool, is_quiet: bool
+) -> None:
+    events = list[Notice]()
+    table = Conditions(events.append)
+    for at_s in times_s:
+        monkeypatch.setattr(conditions, "boottime_ms", lambda at_s=at_s: at_s * 1_000)
+        text = message("task-failing", task="job", why="a fault")
+        table.note_task_failure("job", text, lifetime_s=60, needed_as=needed_as, is_quiet=is_quiet)
+    tasks = [conditions.find_endangering_task(condition_view(found, "a")) for found in table.active()]
+    assert tasks == (["sync"] if endangers else [] if is_quiet else [""])
+    assert [event.severity for event in events] == [Severity.ALARM] * endangers

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -15,6 +16,7 @@ from agent.comm.rpc import PeerRpc, PeerUnavailableError
 from agent.config.schema.balancer_pools import Pool, PoolTable
 from agent.config.toml.host_port import HostPort
 from agent.core.ids import NodeId, Tag
+from agent.notify import conditions
 from agent.pools import override_sync
 from agent.pools.override_sync import OverrideSync
 from agent.runtime.view import ClusterView
@@ -38,7 +40,8 @@ class _Node(PeerRpc, ClusterView):
         pool = Pool("shop", PoolTable(members=(MEMBER,)))
         parameters = HaproxyParameters(listen=(HostPort("127.0.0.1", 80),), pool=pool)
         self.kit = HaproxyKit(parameters, replace(tools(Unavailable()), site=site))
-        self.sync = OverrideSync(make_context(name, rpc=self, cluster=self), lambda: {Tag("lb"): self.kit})
+        context = make_context(name, rpc=self, cluster=self, emit=lambda *_, **__: None)
+        self.sync = OverrideSync(context, lambda: {Tag("lb"): self.kit})
 
     def alive_peers(self) -> list[NodeId]:
         return [NodeId(name) for name in (*self._nodes, "older") if name != self.name]
@@ -84,3 +87,15 @@ def test_returning_node_gets_new_overrides_and_revives_no_ended_drain(
     asyncio.run(scenario())
     for node in (stayed, returned):
         assert (node.active("drains"), node.active("rules")) == ({"127.0.0.2:8080"}, {"closed"})
+
+
+def test_sync_that_keeps_failing_endangers_takeover(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    node = _Node("a", tmp_path, {})
+    monkeypatch.setattr(node.kit, "control", AsyncMock(side_effect=TimeoutError))
+    table = node.sync._context.conditions
+    for at_s in range(0, 60, 10):
+        assert not table.active()
+        monkeypatch.setattr(conditions, "boottime_ms", lambda at_s=at_s: at_s * 1_000)
+        asyncio.run(node.sync._control(Tag("lb"), "export"))
+    (view,) = (conditions.condition_view(found, "a") for found in table.active())
+    assert conditions.find_endangering_task(view) == "balancer overrides"

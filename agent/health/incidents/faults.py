@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from enum import IntEnum
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from agent.api.reports.readiness_checks import SETTINGS_CHECKS, CheckId
 from agent.core.text.phrases import Phrase
@@ -24,10 +24,12 @@ class FaultKind(IntEnum):
     CONDITION = 6
     BACKENDS = 7
     SETTINGS = 8  # A standby could take over, but not with the owner's settings.
+    IMPAIRMENT = 9  # A resource has failed on the owner, but still does its work.
+    TASK = 10  # A background task that a takeover needs keeps failing.
 
 
 class Fault(NamedTuple):
-    """One reason why a node is no standby."""
+    """One reason why a node is no standby, or why one more failure may stop the service nevertheless."""
 
     kind: FaultKind
     node: str
@@ -63,6 +65,8 @@ def classify(cause: object) -> set[FaultKind]:
         return {kind for item in cause for kind in classify(item)}
     if not isinstance(cause, Mapping):
         return {FaultKind.APPLICATION}
+    if cause.get("risk") in list(FaultKind):
+        return {FaultKind(cause["risk"])}
     if cause.get("condition"):
         return {FaultKind.CONDITION}
     if cause.get("check") in ACCESS_CHECKS:
@@ -73,6 +77,12 @@ def classify(cause: object) -> set[FaultKind]:
     if id_ in _INNER_CAUSE:
         return classify(cause.get(_INNER_CAUSE[id_]))
     return {_KIND_BY_ID.get(id_, FaultKind.APPLICATION)}
+
+
+def is_risk(cause: Mapping[str, Any]) -> bool:
+    """Return whether a cause names only faults of the module `risks`, which leave the standbys in place."""
+    clauses = cause.get("clauses") or [cause]
+    return all(isinstance(clause, Mapping) and "risk" in clause for clause in clauses)
 
 
 def list_explained(causes: Iterable[object]) -> set[FaultKind]:

@@ -40,6 +40,7 @@ class Ledger(msgspec.Struct):
     last_ids: dict[str, int] = {}  # the ID of each node's last event that has been entered
     protected: set[str] = set()  # the hierarchies that have had a standby
     running: set[str] = set()  # the hierarchies that were last seen in service on this node
+    recovered: set[str] = set()  # the services that have been well since the fault of their open outage
 
     def subjects(self) -> list[Subject]:
         """Return the subject of each known incident."""
@@ -59,10 +60,14 @@ class Ledger(msgspec.Struct):
         resolutions = filter(None, map(find_resolution, self.find(subject)))
         return [found.time_ms / 1_000 for found in resolutions if series in (None, found.series)]
 
+    def list_openings(self, subject: Subject) -> list[Announcement]:
+        """Return the announcements of all nodes about the open incidents of `subject`."""
+        unresolved = (incident for incident in self.find(subject) if find_resolution(incident) is None)
+        return [announcement for incident in unresolved for announcement in incident.values()]
+
     def open_causes(self, subject: Subject) -> list[dict[str, Any]]:
         """Return the causes that the nodes have announced for the open incidents of `subject`."""
-        unresolved = (incident for incident in self.find(subject) if find_resolution(incident) is None)
-        return [announcement.why for incident in unresolved for announcement in incident.values()]
+        return [opening.why for opening in self.list_openings(subject)]
 
     def enter(self, node: str, announcement: Announcement) -> bool:
         """Record an announcement by `node`, and return whether it is the first to resolve its incident."""
@@ -79,6 +84,7 @@ class Ledger(msgspec.Struct):
         """Forget old incidents that `me` has finished, and the state of services that no longer exist."""
         self.protected.intersection_update(services)
         self.running.intersection_update(services)
+        self.recovered.intersection_update(services)
         for subject in set(self.subjects()):
             by_number = sorted(self.find(subject), key=lambda incident: first_announcement(incident).number)
             newer = Counter[int]()

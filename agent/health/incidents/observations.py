@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -25,6 +25,7 @@ from agent.health.causes.resource_causes import describe_diagnosis
 from agent.health.client_faults import find_client_fault
 from agent.health.health import DOWN, UNKNOWN, compute_health
 from agent.health.incidents.faults import ACCESS_CHECKS, Fault, FaultKind, list_explained
+from agent.health.incidents.risks import find_risks
 from agent.health.verdict import REACHABLE, with_verdicts
 from agent.i18n import LANGUAGES, texts
 from agent.notify.incident import Announcement, Subject, Topic
@@ -64,11 +65,20 @@ REMOVED = Observation(State.OFF, message("incident-removed"))
 _STOPPED = Observation(State.OFF, message("incident-stopped"))
 _IN_MAINTENANCE = Observation(State.OFF, message("incident-maintenance"))
 _PENDING = Observation(State.PENDING)
+# A task counts as failing only after a grace period of its own.
+_GRACE_BY_KIND_S = {FaultKind.SETTINGS: SETTINGS_GRACE_S, FaultKind.TASK: FAILURE_GRACE_S}
 _INDEPENDENT_KINDS = (FaultKind.NODE, FaultKind.ACCESS)
 
 
-def observe(status: StatusReport, evidence: Evidence) -> dict[Subject, Observation]:
-    """Return the state of every subject."""
+def find_grace_s(kind: FaultKind) -> float:
+    """Return the time after which a fault that affects only the protection of a service is an incident."""
+    return _GRACE_BY_KIND_S.get(kind, DOUBT_GRACE_S)
+
+
+def observe(
+    status: StatusReport, evidence: Evidence, conditions: Sequence[ConditionView] = ()
+) -> dict[Subject, Observation]:
+    """Return the state of every subject. `conditions` are the known ones of the other nodes."""
     problems = compute_health(with_verdicts(status), evidence).problems
     shown = {pool.name: pool for pool in evidence.pools}
     pools = {name: _observe_pool(shown.get(name), problems) for name in status.pools}
@@ -82,7 +92,8 @@ def observe(status: StatusReport, evidence: Evidence) -> dict[Subject, Observati
         unordered = replace(hierarchy, awaited=[])
         if service.service_state(status, hierarchy) == service.SERVING:
             outage = _observe_serving(status, hierarchy, problems, evidence)
-            standby = _observe_standby(unhindered, unordered)
+            risks = find_risks(status, hierarchy, conditions)
+            standby = _add_risks(_observe_standby(unhindered, unordered), risks)
         else:
             outage = _observe_interruption(status, hierarchy)
             # Any other fault of a standby may be a consequence of the interruption.
@@ -200,12 +211,12 @@ def _observe_serving(
         ):
             if view.kind == "writes-stalled" and hierarchy.maintenance is not None:
                 return _IN_MAINTENANCE
-            if view.node != me:
-                return _PENDING  # Only the node that has a condition opens its incident.
+            if view.node != me:  # Only the node that has a condition opens its incident.
+                return _PENDING._replace(is_running=problem.state == UNKNOWN)
             why = describe_condition(me, view.kind, view.text)
             if problem.state == DOWN:
                 return Observation(State.FAILED, why, owner, FAILURE_GRACE_S)
-            return Observation(State.UNEXPLAINED, why, is_certain=False)
+            return Observation(State.UNEXPLAINED, why, is_certain=False, is_running=True)
     fault = _observe_client_fault(status, hierarchy, status.conditions)
     if fault := fault or _observe_certificates(status, hierarchy):
         return fault
@@ -259,6 +270,15 @@ def _observe_interruption(status: StatusReport, hierarchy: HierarchyView) -> Obs
         seen = Observation(State.UNEXPLAINED, message("clauses", clauses=refusals))
     else:
         seen = _observe_owner(hierarchy, owner)
+    if seen.is_certain and service.may_run_unseen(hierarchy):
+        causes = [
+            _describe_absence(node.name, node.standing)
+            for node in status.nodes
+            if node.standing not in REACHABLE
+        ]
+        if service.lacks_arbiter(status, status.node):
+            causes.append(message("incident-no-arbiter", node=status.node))
+        seen = seen._replace(why=message("clauses", clauses=causes), is_certain=False)
     seen = seen._replace(stranded=_describe_stale_nodes(status, hierarchy))
     return seen._replace(state=State.PLANNED) if is_planned else seen
 
@@ -281,7 +301,7 @@ def _observe_owner(hierarchy: HierarchyView, owner: str) -> Observation:
     phase = hierarchy.nodes[owner].phase
     if phase == "probing":
         return Observation(State.PLANNED, message("incident-probing", node=owner), is_certain=False)
-    failed = service.failed_on(hierarchy, owner)
+    failed = service.list_broken(hierarchy)
     causes = [
         describe_failure(resource.tag, owner, resource.nodes[owner].why, resource.nodes[owner].output)
         for resource in reversed(hierarchy.resources)
@@ -362,6 +382,18 @@ def _observe_standby(status: StatusReport, hierarchy: HierarchyView) -> Observat
     )
     why = message("clauses", clauses=causes)
     return Observation(state, why, lost or list(others), is_certain=not may_take_over, faults=faults)
+
+
+def _add_risks(seen: Observation, found: Iterable[Fault]) -> Observation:
+    """Return the state of a hierarchy's protection, given that of its standbys and its other risks."""
+    kinds = {fault.kind for fault in seen.faults}
+    if not (risks := [risk for risk in found if risk.kind not in kinds]):
+        return seen
+    faults = [*seen.faults, *risks]
+    if seen.state not in (State.OK, State.OFF):
+        return seen._replace(faults=faults)
+    why = message("clauses", clauses=[risk.why for risk in risks])
+    return Observation(State.FAILED, why, (), min(find_grace_s(risk.kind) for risk in risks), faults=faults)
 
 
 def _list_faults(status: StatusReport, hierarchy: HierarchyView) -> list[Fault]:

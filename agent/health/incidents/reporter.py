@@ -160,7 +160,7 @@ class IncidentReporter:
         self._last_ids |= {node: log[-1].id for node, log in logs.items()}
         events = merge(*logs.values(), key=lambda event: event.time)
         now = self._context.clock.monotonic()
-        tracker.update(status, observe(status, evidence), events, now, conditions=conditions)
+        tracker.update(status, observe(status, evidence, conditions), events, now, conditions=conditions)
 
     def _repeat_lost(self, ledger: Ledger) -> None:
         """Log the stored announcements of this node again that a crash has cut off the event log."""

@@ -10,6 +10,7 @@ from agent.core.text.output import attach_output, drop_output
 from agent.core.text.phrases import Phrase, message
 from agent.health.incidents.faults import FaultKind, classify
 from agent.health.incidents.observations import Observation, State
+from agent.health.incidents.risks import with_translations
 from agent.i18n import LANGUAGES, in_english, texts
 from agent.notify.incident import Announcement, Subject, Topic
 
@@ -89,6 +90,19 @@ def describe_opening(subject: Subject, why: Phrase, *, is_certain: bool, is_serv
     if subject.topic is Topic.STANDBY:
         return message("incident-no-standby", name=subject.service, why=why)
     return message("incident-down" if is_certain else "incident-maybe-down", name=subject.service, why=why)
+
+
+def describe_risk(name: str, why: Phrase) -> Phrase:
+    """Return the sentence that opens an incident about a risk."""
+    return with_translations(message("incident-at-risk", name=name, why=drop_output(why)))
+
+
+def describe_risk_resolution(name: str, length_s: float, why: Phrase) -> Phrase:
+    """Return the sentence that resolves an incident about a risk."""
+    duration = describe_duration(length_s)
+    return with_translations(
+        message("incident-risk-over", name=name, duration=duration, why=drop_output(why))
+    )
 
 
 def is_about_settings(symptom: Phrase) -> bool:

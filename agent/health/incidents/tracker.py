@@ -11,6 +11,7 @@ Invariants:
   after the clients have given up is no such evidence.
 - An open incident hides only the faults of its own kind, and their consequences (`faults`). A fault of
   another kind gets the next ID, and its incident belongs to a series for that kind, which flaps on its own.
+- An open outage hides a new interruption of the same kind only for `RELAPSE_S`.
 - A fault keeps its ID even if a peer that cannot see it resolves the incident too early.
 """
 
@@ -32,16 +33,16 @@ from agent.core.text.output import drop_output, find_output
 from agent.core.text.phrases import Phrase, message
 from agent.health.incidents import sentences
 from agent.health.incidents.explanations import Explainer, find_diagnosis, find_failed_resource
-from agent.health.incidents.faults import Fault, FaultKind, classify, list_explained
+from agent.health.incidents.faults import Fault, FaultKind, classify, is_risk, list_explained
 from agent.health.incidents.ledger import Incident, Ledger, find_resolution, first_announcement
 from agent.health.incidents.observations import (
     DOUBT_GRACE_S,
     FAILURE_GRACE_S,
     OVERRUN_S,
     REMOVED,
-    SETTINGS_GRACE_S,
     Observation,
     State,
+    find_grace_s,
     is_kept_down,
     observe_slowness,
     observe_unprobed,
@@ -58,6 +59,7 @@ RECOVERY_WAIT_S = 7.5  # It waits this long if only the result of the running re
 SETTLE_S = 5.0  # An incident is resolved once its subject has been well for this long.
 # After this many incidents within the window, the next one needs the longer time to settle.
 FLAP_COUNT, FLAP_WINDOW_S, FLAP_SETTLE_S = 2, 900.0, 300.0
+RELAPSE_S = 60.0  # A new interruption that lasts this long is more than the flapping that has been reported.
 # Planned work may leave only stale replicas for this long, as when the nodes boot in the wrong order.
 STRANDED_S = 90.0
 RECENT_S = 60.0  # An older event describes the past, such as the other side of a partition that has healed.
@@ -146,10 +148,6 @@ class _Watch:
             self.stranded_at = now
 
 
-def _find_grace_s(kind: FaultKind) -> float:
-    return SETTINGS_GRACE_S if kind is FaultKind.SETTINGS else DOUBT_GRACE_S
-
-
 class IncidentTracker:
     """One voter's view of the incidents. Call `update`, and then announce and `enter` whatever is `due`."""
 
@@ -173,8 +171,13 @@ class IncidentTracker:
 
     @property
     def awaits_resolution(self) -> bool:
-        """Return whether an outage is open, so that `update` needs the conditions of the other nodes."""
-        return any(subject.topic is Topic.OUTAGE and self._is_open(subject) for subject in self._watches)
+        """Return whether an incident is open whose end depends on the conditions of the other nodes."""
+        return any(
+            self._is_open(subject)
+            if subject.topic is Topic.OUTAGE
+            else FaultKind.TASK in classify(self._ledger.open_causes(subject))
+            for subject in self._watches
+        )
 
     def update(
         self,
@@ -188,7 +191,8 @@ class IncidentTracker:
         """Take note of the new events, the current state and the peers' conditions. `now` is monotonic."""
         self._status, self._now = status, now
         for subject, seen in observations.items():
-            self._watches.setdefault(subject, _Watch(seen, now))
+            has_recovered = subject.topic is Topic.OUTAGE and subject.service in self._ledger.recovered
+            self._watches.setdefault(subject, _Watch(seen, now, has_recovered=has_recovered))
         for event in events:
             self._read(event)
         subjects = dict.fromkeys((*observations, *self._ledger.subjects()))
@@ -200,6 +204,8 @@ class IncidentTracker:
             self._observe(subject, watch, seen)
             if subject.topic is Topic.OUTAGE:
                 self._track_relapse(subject, watch)
+                recovered = self._ledger.recovered
+                (recovered.add if watch.has_recovered else recovered.discard)(subject.service)
                 for episode in filter(None, (watch.episode, watch.relapse)):
                     episode.note_diagnosis(status, now)
             else:
@@ -300,21 +306,31 @@ class IncidentTracker:
         """Follow a new interruption of a service that has recovered, but whose outage is still open."""
         seen = watch.seen
         failure = watch.relapse.failure if watch.relapse else None
-        if not self._is_open(subject) or (failure and self._is_explained(subject, failure.why)):
-            watch.has_recovered = False  # Whatever else this failure leads to is no new fault.
+        is_settled = self._now >= watch.changed_at + SETTLE_S
+        # A failure of a new kind is paged however short it is.
+        may_end = failure is None or (is_settled and self._is_explained(subject, failure.why))
+        if not self._is_open(subject):
+            watch.has_recovered = False
             watch.relapse = None
-        elif seen.is_running and failure is None and self._is_explained(subject, seen.why):
+        elif (
+            seen.is_running
+            and may_end
+            and (seen.state is State.PENDING or self._is_explained(subject, seen.why))
+        ):
             watch.has_recovered = True
             watch.relapse = None
         elif seen.state not in (*_WELL, State.PENDING):
             if (watch.has_recovered or seen.is_running) and watch.relapse is None:
                 watch.relapse = self._begin_episode(subject, watch, seen)
-        elif failure is None:
+        elif may_end:
             watch.relapse = None
-            # Only the node that has a condition sees its end.
-            causes = self._ledger.open_causes(subject)
-            is_visible = all(why.get("node") == self._me for why in causes if why.get("condition"))
-            if seen.state is State.OK and is_visible and self._now >= watch.changed_at + SETTLE_S:
+            # Only the node that has a condition sees its end. An uncertain one has not stopped the service.
+            is_visible = all(
+                opening.why.get("node") == self._me
+                for opening in self._ledger.list_openings(subject)
+                if opening.condition and opening.is_certain
+            )
+            if seen.state is State.OK and is_visible and is_settled:
                 watch.has_recovered = True
 
     def _track_faults(self, subject: Subject, watch: _Watch, faults: Sequence[Fault]) -> None:
@@ -337,7 +353,7 @@ class IncidentTracker:
             if fault.kind in explained or is_drill or (fault.may_be_planned and not self._is_open(subject)):
                 continue
             key = (fault.kind, fault.may_be_planned)
-            grace_s = OVERRUN_S if fault.may_be_planned and follows_work else _find_grace_s(fault.kind)
+            grace_s = OVERRUN_S if fault.may_be_planned and follows_work else find_grace_s(fault.kind)
             deadlines[key] = watch.fault_deadlines.get(key, self._now + grace_s)
         watch.fault_deadlines = deadlines
 
@@ -430,7 +446,7 @@ class IncidentTracker:
             if deadlines.get((fault.kind, fault.may_be_planned), math.inf) <= self._now + DOUBT_GRACE_S
         ]
         kind, _ = first = min(deadlines, key=deadlines.__getitem__)
-        since = self._status.time - (self._now - deadlines[first]) - _find_grace_s(kind)
+        since = self._status.time - (self._now - deadlines[first]) - find_grace_s(kind)
         why = message("clauses", clauses=causes)
         return self._announce(subject, why, since, is_certain=watch.seen.is_certain, is_serving=is_serving)
 
@@ -450,9 +466,15 @@ class IncidentTracker:
             due_at = min(due_at, max(watch.changed_at, episode.began_at) + seen.grace_s)
         if not self._is_my_turn(due_at) or episode.awaits_diagnosis(self._now):
             return None
-        is_certain = seen.is_certain or failure is not None
+        is_down = seen.state not in (*_WELL, State.PENDING) and not seen.is_running
         return self._announce(
-            subject, why, episode.since, owner=owner, is_certain=is_certain, diagnosis=episode.diagnosis
+            subject,
+            why,
+            episode.since,
+            owner=owner,
+            is_certain=seen.is_certain or failure is not None,
+            is_lasting=is_down and self._is_my_turn(episode.began_at + RELAPSE_S),
+            diagnosis=episode.diagnosis,
         )
 
     def _announce(
@@ -464,11 +486,13 @@ class IncidentTracker:
         owner: str = "",
         is_certain: bool,
         is_serving: bool = True,
+        is_lasting: bool = False,
         diagnosis: Cause | None = None,
     ) -> Announcement | None:
-        """Return the opening of the next incident, or None if an open incident explains its cause."""
+        """Return the next opening, or None if an open incident explains a fault that is not lasting."""
         if self._is_open(subject):
-            if not (kinds := classify(why) - list_explained(self._ledger.open_causes(subject))):
+            kinds = classify(why) - list_explained(self._ledger.open_causes(subject))
+            if not (kinds := kinds or (classify(why) if is_lasting else set())):
                 return None
             why = Phrase({**why, "series": min(kinds).value})
         explainer = Explainer(self._status, subject, diagnosis)
@@ -482,6 +506,8 @@ class IncidentTracker:
         )
         if sentences.is_about_settings(why):
             describe = partial(sentences.describe_settings, subject.service, why)
+        elif is_risk(why):
+            describe = partial(sentences.describe_risk, subject.service)
         return Announcement(
             service=subject.service,
             topic=subject.topic,
@@ -572,6 +598,8 @@ class IncidentTracker:
         def describe(why: Phrase) -> Phrase:
             if is_about_settings and watch.seen.state is State.OK:
                 return sentences.describe_settings_resolution(opening.service, length_s, why)
+            if is_risk(opening.why) and watch.seen.state is State.OK:
+                return sentences.describe_risk_resolution(opening.service, length_s, why)
             return sentences.describe_resolution(
                 replace(opening, why=why),
                 watch.seen,
