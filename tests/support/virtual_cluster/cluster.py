@@ -93,6 +93,7 @@ class VirtualCluster:
         self.network, self.arbiter = Network(self.loop, self.random, HOST_NAMES), ArbiterService()
         self.hosts = {name: Host(self, name, home / name) for name in HOST_NAMES}
         self.history: list[Happening] = []
+        self.failing_tasks = set[str]()  # the agents' tasks that the scenario makes fail
         self.trace: list[str] = []
         self.violation: ViolationError | None = None
         self._echo, self._stdout = echo, sys.stdout
@@ -177,6 +178,7 @@ class VirtualCluster:
         def report(notice: Notice) -> None:
             log(notice)
             is_contained = notice.kind is Kind.DUTY_BROKE and notice.tag is None
+            is_contained &= (notice.phrase or {}).get("task") not in self.failing_tasks
             if is_contained and host.process is not None and host.process.agent is agent:
                 self.fail(f"a task of the agent on {host.name} failed: {notice.phrase}")
 
