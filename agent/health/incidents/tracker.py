@@ -546,6 +546,7 @@ class IncidentTracker:
         if (
             subject.topic is Topic.STANDBY
             or opening.series
+            or watch.has_recovered  # A later failure is a relapse, and a lost owner may still be serving.
             or drop_output(latest) in (opening.why, opening.why.get("why"))
         ):
             return opening

@@ -280,43 +280,43 @@ async def paging(cluster: VirtualCluster) -> None:
         await story.finish()
 
 
-@mutant(paging, "would stop app")
+@mutant(paging, "would stop app", first_seed=77)
 def owners_arbiter_is_ignored() -> list[Patch]:
     """Page only the standbys' access to the arbiter."""
     return [(risks, "lacks_arbiter", lambda _status, _node: False)]
 
 
-@mutant(paging, "would stop app")
+@mutant(paging, "would stop app", first_seed=4)
 def failing_task_is_only_logged() -> list[Patch]:
     """Open no incident for a task that keeps failing."""
     return [(risks, "find_endangering_task", lambda _view: "")]
 
 
-@mutant(paging, "was paged")
+@mutant(paging, "was paged", first_seed=110)
 def brief_task_failure_is_paged() -> list[Patch]:
     """Open an incident as soon as a task has failed a few times."""
     return [(conditions, "PERSISTENT_MS", 0)]
 
 
-@mutant(paging, "the remote replica")
+@mutant(paging, "the remote replica", first_seed=1)
 def failed_volume_is_not_paged() -> list[Patch]:
     """Treat a volume that has failed, but still serves, as healthy."""
     return [(risks, "list_impaired", lambda _hierarchy: [])]
 
 
-@mutant(paging, "new outage")
+@mutant(paging, "new outage", first_seed=81)
 def open_incident_hides_lasting_outage() -> list[Patch]:
     """Let an open outage explain each later one of its kind."""
     return [(tracker, "RELAPSE_S", math.inf)]
 
 
-@mutant(paging, "calls a served hierarchy down")
+@mutant(paging, "calls a served hierarchy down", first_seed=1)
 def failed_volume_is_down() -> list[Patch]:
     """Count every failed resource as an interruption."""
     return [(service_state, "list_impaired", lambda _hierarchy: [])]
 
 
-@mutant(paging, "calls a served hierarchy down")
+@mutant(paging, "calls a served hierarchy down", first_seed=99)
 def unseen_service_is_down() -> list[Patch]:
     """Conclude that no node runs a hierarchy if no reachable node does."""
     return [(quorum, "_may_be_elsewhere", lambda _node, _name, _at: False)]

@@ -62,6 +62,16 @@ def test_outage_after_total_power_loss_is_paged_beside_open_incident() -> None:
     assert pages[-1].startswith("outage/4: app may be down")
 
 
+def test_peer_pages_denial_on_owner_that_cannot_send() -> None:
+    (page,) = play(Story.deny_and_mute_owner)
+    assert page.startswith(f"standby/1: {AT_RISK}")
+
+
+def test_repeated_page_does_not_call_recovered_service_down_in_partition() -> None:
+    pages = play(Story.crash_application_repeatedly, cut_link_of_owner)
+    assert not any("is down (a stopped responding" in page for page in pages)
+
+
 @pytest.mark.parametrize(
     ("fault", "task"), [(Story.fail_kit_tasks, "app-volume/stand-by"), (Story.fail_agent_tasks, "readiness")]
 )
