@@ -58,7 +58,14 @@ from recovery_kits.systemd.health import (
     check_stopped_wrapper,
     check_without_process,
 )
-from recovery_kits.systemd.unit import QUERY_ERRORS, UnitStatus, describe_traces, explain_failure, query_unit
+from recovery_kits.systemd.unit import (
+    QUERY_ERRORS,
+    UnitStatus,
+    describe_traces,
+    explain_failure,
+    find_failed_requirement,
+    query_unit,
+)
 from recovery_kits.systemd.validation import load_findings, unit_requirements
 
 _ENABLED = frozenset({"enabled", "enabled-runtime"})
@@ -359,9 +366,11 @@ class SystemdKit(Kit[SystemdParameters], RunsUnit, ShowsWorkload, LeavesTraces):
             unit = self._observed[0] = await self._status_or_raise(action)
             if unit.load == "masked":  # Nothing has run, so the journal has no more to say.
                 raise self.error(action, f"{unit.name} is masked") from error
-            failure = await explain_failure(
-                self.tools.run, unit, error.reason.removesuffix("."), is_start=True
-            )
+            reason = error.reason.removesuffix(".")
+            if (required := await find_failed_requirement(self.tools.run, unit)) is not None:
+                self._observed.append(required)
+                reason = f"{unit.name} requires {required.name}, which has failed"
+            failure = await explain_failure(self.tools.run, required or unit, reason, is_start=True)
             raise self.error(action, failure.why, output=failure.output) from error
         if self._guarded:
             self._guarded.note_start()

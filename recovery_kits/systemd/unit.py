@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
 
 from agent.system.systemd.unit_properties import parse_commands, parse_unit, show_arguments, split_list
@@ -25,6 +26,7 @@ QUERY_ERRORS = (CommandFailed, OSError, ValueError)  # The exceptions that `quer
 # The mount points of systemd's cgroup hierarchy on a unified, a hybrid and a legacy host.
 CGROUP_MOUNTS = ("/sys/fs/cgroup", "/sys/fs/cgroup/unified", "/sys/fs/cgroup/systemd")
 JOURNAL_TIMEOUT_S = 1.0  # A hung journal must not delay the recovery.
+MAX_REQUIREMENTS = 10  # The search for a failed requirement queries this many units.
 CRASH_PERIOD_S = 30  # An older line does not explain why a check has failed.
 _COMMANDS = ("ExecStartPre", "ExecStart", "ExecStartPost", "ExecStop", "ExecStopPost")
 _PROPERTIES = (
@@ -34,7 +36,7 @@ _PROPERTIES = (
     *("Triggers", "Accept", "InactiveEnterTimestampMonotonic", "ExecMainStatus"),
     *("TimersCalendar", "TimersMonotonic", "Persistent", "RandomizedDelayUSec", "AccuracyUSec"),
     *("ControlPID", "TimeoutStartUSec", "StateChangeTimestampMonotonic", "ExecMainPID"),
-    *("TimeoutStopUSec", "FragmentPath", "DropInPaths"),
+    *("TimeoutStopUSec", "FragmentPath", "DropInPaths", "Requisite", "BindsTo"),
 )
 _SECONDS = {"y": 31_557_600, "month": 2_629_800, "w": 604_800, "d": 86_400, "h": 3_600, "min": 60, "s": 1}
 _TERMINATED = "143"  # The exit status with which a JVM or a shell answers SIGTERM.
@@ -83,6 +85,7 @@ class UnitStatus:
     has_start_post: bool = False  # The start includes an ExecStartPost command.
     stop_deadline_s: float = math.inf  # The monotonic time at which TimeoutStopSec ends the running stop.
     sources: tuple[Path, ...] = ()  # The unit's files, and the programs that start it.
+    required: tuple[str, ...] = ()  # The units without which it does not start, other than slices.
 
     @property
     def stopped(self) -> bool:
@@ -123,6 +126,7 @@ async def query_unit(run: Run, name: str) -> UnitStatus:
         part for part in split_list(values["ConsistsOf"]) if is_wrapper and part.endswith(".service")
     )
     started = split_list(f"{values['Wants']} {values['Requires']}")
+    required = split_list(f"{values['Requires']} {values['Requisite']} {values['BindsTo']}")
     return UnitStatus(
         name=name,
         load=values["LoadState"],
@@ -161,7 +165,20 @@ async def query_unit(run: Run, name: str) -> UnitStatus:
         has_start_post=bool(values["ExecStartPost"]),
         stop_deadline_s=_find_stop_deadline(values),
         sources=_list_sources(values),
+        required=tuple(other for other in required if not other.endswith(".slice")),
     )
+
+
+async def find_failed_requirement(run: Run, unit: UnitStatus) -> UnitStatus | None:
+    """Return the failed unit that has kept `unit` from starting, even indirectly, or None."""
+    names = list(unit.required if unit.active == "inactive" else ())
+    for name in islice(names, MAX_REQUIREMENTS):  # The list grows meanwhile.
+        with suppress(*QUERY_ERRORS):
+            other = await query_unit(run, name)
+            if other.active == "failed":
+                return other
+            names += [further for further in other.required if other.stopped and further not in names]
+    return None
 
 
 def describe_traces(name: str, observed: Sequence[UnitStatus]) -> Traces:

@@ -46,6 +46,12 @@ _IN_USE = re.compile(
     r"(?i)(?:address already|connection) in use|\bEADDRINUSE\b|port \d+ (?:is|was) already"
     r"|アドレスは既に使用中"
 )
+_PROOFS = {
+    causes.DISK_FULL: NO_SPACE,
+    causes.NO_INODES: NO_SPACE,
+    causes.READ_ONLY: READ_ONLY,
+    causes.PORT_TAKEN: _IN_USE,
+}
 # systemd reports an unknown account with the error ESRCH, whose text is misleading.
 _NO_ACCOUNT = re.compile(r"Failed to determine (user|group) credentials: No such process")
 _ABORTED = re.compile(r"(?i)software caused connection abort|\bECONNABORTED\b")
@@ -141,10 +147,14 @@ def select_cause(findings: Findings) -> Cause | None:
     ]
     if findings.has_signal and cause.id in (causes.LOG_LINE, causes.CHECK_ANSWER):
         observations.append(Observation(id=causes.OBSERVED, values={"why": _quote(findings.exit)}))
+    proof = _PROOFS.get(
+        cause.id
+    )  # Beside the errors that prove a cause, the other lines would only distract.
+    lines = [line for line in evidence.lines if proof and proof.search(line)] or evidence.lines
     return replace(
         cause,
         reason=_quote(reason),
-        lines=[_quote(line, MAX_GRADED_CHARS) for line in evidence.lines],
+        lines=[_quote(line, MAX_GRADED_CHARS) for line in lines],
         observations=[item for index, item in enumerate(observations) if item not in observations[:index]],
     )
 

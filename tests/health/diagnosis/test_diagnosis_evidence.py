@@ -64,6 +64,7 @@ def test_full_disk_without_agreeing_error_is_only_observed(lines: list[str]) -> 
 def test_error_that_application_has_outlived_proves_nothing(lines: list[str], is_proved: bool) -> None:
     cause = select(lines=lines, filesystems=[disk(0)])
     assert (cause.is_fact, cause.observations) == (is_proved, [] if is_proved else [FULL])
+    assert (cause.lines == lines[:1]) is is_proved
 
 
 def test_failure_of_kits_own_action_proves_full_disk() -> None:

@@ -159,6 +159,28 @@ def test_failure_begins_with_first_error_unless_unit_was_killed(status: str, is_
     assert resource.traces().killed == ("" if is_explained else UNIT)
 
 
+def test_start_names_and_quotes_failed_unit_that_it_requires() -> None:
+    units = {
+        UNIT: "ActiveState=inactive\nRequires=system.slice sysinit.target keys.target",
+        "sysinit.target": "ActiveState=active\nRequires=other.service",
+        "keys.target": "ActiveState=inactive\nRequires=keys.service",
+        "keys.service": "ActiveState=failed\nInvocationID=7",
+    }
+
+    async def run(*argv: str, **_options: Any) -> str:
+        if "_SYSTEMD_INVOCATION_ID=7" in argv:
+            return json.dumps({"MESSAGE": "the vault is sealed"})
+        if "show" in argv:
+            return f"LoadState=loaded\n{units[argv[-1]]}\n"
+        raise CommandFailed(argv, 1, "A dependency job failed.")
+
+    resource = kit(run)
+    with pytest.raises(KitError, match=f"{UNIT} requires keys.service, which has failed") as raised:
+        asyncio.run(resource.restore())
+    assert raised.value.output == "the vault is sealed"
+    assert resource.traces().units == (UNIT, "keys.service")
+
+
 def test_restore_resets_previously_failed_unit() -> None:
     systemd = FakeSystemctl("failed", result="exit-code")
     asyncio.run(kit(systemd).restore())
