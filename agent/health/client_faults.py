@@ -10,15 +10,14 @@ from collections.abc import Iterable
 
 from agent.api.reports import Advice, HierarchyView
 from agent.api.reports.condition_view import ConditionView
-from agent.core.effects import Kind
 from agent.health.service_state import interrupts_service
 
-# The ID of each kind's advice, which may use the values of the condition's phrase.
+# The ID of each kind's advice. `Kind` is not imported, because it would slow down `kage status`.
 _ADVICE = {
-    Kind.SUBNET_UNROUTED.value: "route-subnet",
-    Kind.CERTIFICATE_OUTDATED.value: "replace-certificate",
-    Kind.CLIENTS_WAITING.value: "restart-frozen",
-    Kind.CONNECTIONS_EXHAUSTED.value: "free-connections",
+    "subnet-unrouted": "route-subnet",
+    "certificate-outdated": "replace-certificate",
+    "clients-waiting": "restart-frozen",
+    "connections-exhausted": "free-connections",
 }
 
 
@@ -32,12 +31,12 @@ def advise(view: ConditionView) -> Advice | None:
     """Return the action that ends one of these conditions, or None for any other condition."""
     if view.kind not in _ADVICE or view.phrase is None:
         return None
-    if view.kind == Kind.SUBNET_UNROUTED.value:
+    if view.kind == "subnet-unrouted":
         if command := view.phrase.get("command"):
             return Advice(id=_ADVICE[view.kind], command=command)
         values = {"table": str(view.phrase.get("table")), "tag": _tag_of(view)}
         return Advice(id="list-route-table", values={**values}, command="kage config edit")
-    command = f"kage restart {_tag_of(view)}" if view.kind == Kind.CLIENTS_WAITING.value else ""
+    command = f"kage restart {_tag_of(view)}" if view.kind == "clients-waiting" else ""
     return Advice(
         id=_ADVICE[view.kind],
         values={"label": _tag_of(view), "node": view.node},

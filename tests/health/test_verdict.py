@@ -11,10 +11,12 @@ from msgspec import json, structs
 
 from agent.api.guest_view import filter_report
 from agent.api.reports import Saying
+from agent.api.reports.condition_view import ConditionView
 from agent.api.reports.evidence import Evidence
 from agent.core.enums import Reason
 from agent.core.policy.ownership.takeover import REPORTED_BLOCKERS
 from agent.core.text.phrases import message
+from agent.health.client_faults import advise
 from agent.health.health import further_advice, problem_sentence, with_health
 from agent.health.verdict import NO_MAJORITY_REASONS, compute_verdict, verdict_sentence, with_verdicts
 from agent.i18n import LANGUAGES, texts
@@ -66,6 +68,10 @@ def test_every_verdict_message_is_used_and_gets_its_placeholders() -> None:
         ]
     said["advice"] += [entry.advice for entry in list_all_entries() if entry.advice]
     said["advice"] += list_further_advice()
+    for kind in ("subnet-unrouted", "certificate-outdated", "clients-waiting", "connections-exhausted"):
+        for phrase in ({"id": kind}, {"id": kind, "command": "aws"}):
+            advice = advise(ConditionView(node="db-01", kind=kind, subject="db", text="", phrase=phrase))
+            said["advice"] += [advice] if advice else []
     for language in LANGUAGES:
         for part, sayings in said.items():
             known: dict[str, str] = getattr(texts(language), part)
