@@ -16,7 +16,7 @@ TURNS_S = 10.0
 OUTAGE_S = DETECTION_S + 30 + TURNS_S
 RELAPSE_S = DETECTION_S + 60 + TURNS_S
 WEAKNESS_S = DETECTION_S + 30 + 30 + TURNS_S  # A change without an event is noticed up to 30 s later.
-FAILING_TASK_S = 90 + TURNS_S
+FAILING_TASK_S = 125 + TURNS_S
 FAILING_DESTINATION_S = 130.0  # A peer repeats a page when the sender reports its destination as failing.
 RECOVERED_S = 20.0  # The agents have seen a recovery that has lasted this long.
 

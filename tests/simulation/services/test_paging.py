@@ -81,6 +81,15 @@ def test_task_that_keeps_failing_is_paged_once_and_resolved(fault: Step, task: s
     assert f'the background task "{task}" keeps failing on b' in page
 
 
+def test_task_that_fails_again_after_recovery_is_paged_despite_its_backoff() -> None:
+    async def recover(story: Story) -> None:
+        await story.fail_tasks_briefly()
+        await asyncio.sleep(20)
+
+    (page,) = play(recover, Story.fail_agent_tasks)
+    assert page.startswith(f"standby/1: {AT_RISK}")
+
+
 def test_failed_volume_that_still_serves_is_paged_but_not_down() -> None:
     (page,) = play(Story.fail_volume_beside_ineligible_standbys)
     assert page == f"standby/1: {AT_RISK} (virtual (app-volume) failed on a: the local disk has failed)"
