@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 from agent.api.reports import HierarchyView, StatusReport
@@ -67,6 +67,12 @@ class RecentEvents:
         self._last_heard: dict[str, float] = {}
         self._drills: dict[str, _Drill] = {}
         self._ownership: dict[tuple[str, str], Notice] = {}  # the last change, by node and hierarchy
+        self._repairs = set[tuple[str | None, int]]()  # the tag and the instant of this node's latest repairs
+
+    def preview(self, events: Iterable[LoggedNotice]) -> None:
+        """Take note of the repairs among the next events, each of which follows its restore."""
+        own = (event.notice for event in events if event.node == self._me)
+        self._repairs = {(notice.tag, notice.at) for notice in own if notice.kind is Kind.RESOURCE_RECOVERED}
 
     def read(self, event: LoggedNotice, status: StatusReport) -> Failure | None:
         """Take note of an event, and return the failure of its hierarchy that it proves, if any."""
@@ -182,13 +188,16 @@ class RecentEvents:
             return Failure(node, message("incident-ownership-lost", node=node), event.time)
         is_unplanned = name in self.inherited and name not in self.moving and not self.has_rebooted
         if is_start and is_unplanned and event.time >= self._start_time:
-            return self._explain_restore(hierarchy, str(notice.tag))
+            return self._explain_restore(hierarchy, notice)
         return None
 
-    def _explain_restore(self, hierarchy: HierarchyView, tag: str) -> Failure | None:
+    def _explain_restore(self, hierarchy: HierarchyView, restore: Notice) -> Failure | None:
         """Return the outage, if any, that explains the start of a resource which the previous agent ran."""
+        tag = str(restore.tag)
         if not self._same_boot:
             why = message("incident-node-restarted", node=self._me)
+        elif (tag, restore.at) in self._repairs:
+            return None  # The first check was inconclusive, so the resource may never have stopped.
         elif interrupts_service(hierarchy.resources, [tag]):
             why = message("incident-found-stopped", tag=tag, node=self._me)
         else:

@@ -193,6 +193,8 @@ class IncidentTracker:
         for subject, seen in observations.items():
             has_recovered = subject.topic is Topic.OUTAGE and subject.service in self._ledger.recovered
             self._watches.setdefault(subject, _Watch(seen, now, has_recovered=has_recovered))
+        events = list(events)
+        self._events.preview(events)
         for event in events:
             self._read(event)
         subjects = dict.fromkeys((*observations, *self._ledger.subjects()))

@@ -62,6 +62,13 @@ def test_outage_after_total_power_loss_is_paged_beside_open_incident() -> None:
     assert pages[-1].startswith("outage/4: app may be down")
 
 
+def test_restore_after_inconclusive_probe_is_no_outage() -> None:
+    async def kill_owners_agent(story: Story) -> None:
+        story.owner.kill_agent()
+
+    assert not any("outage" in page for page in play(Story.deny_owner, kill_owners_agent))
+
+
 def test_peer_pages_denial_on_owner_that_cannot_send() -> None:
     (page,) = play(Story.deny_and_mute_owner)
     assert page.startswith(f"standby/1: {AT_RISK}")
