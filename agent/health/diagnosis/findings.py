@@ -33,6 +33,7 @@ from recovery_kits.sdk.log_lines import (
 
 FULL_BYTES = 1 << 20  # With less free space, a filesystem counts as full even if no error says so.
 MAX_PATHS = 4
+MAX_PROOFS = 2
 SAME_CHARS = 40  # A text that has this much of a line is taken to quote it.
 NO_SPACE = re.compile(
     r"(?i)no space left|disk (?:is )?full|\bENOSPC\b|\b(?:errno|errcode|error):? 28\b"
@@ -69,6 +70,7 @@ class Filesystem:
 
     path: str
     is_dependency: bool  # The resource provides it, or depends on the resource that does.
+    is_own: bool = False  # The resource itself provides it, so its own check has failed to write there.
     is_named: bool = False  # An error names a file on it.
     is_read_only: bool = False  # It is mounted read-only, although a dependency is not configured so.
     space: Space | None = None
@@ -150,7 +152,7 @@ def select_cause(findings: Findings) -> Cause | None:
     proof = _PROOFS.get(
         cause.id
     )  # Beside the errors that prove a cause, the other lines would only distract.
-    lines = [line for line in evidence.lines if proof and proof.search(line)] or evidence.lines
+    lines = [line for line in evidence.lines if proof and proof.search(line)][:MAX_PROOFS] or evidence.lines
     return replace(
         cause,
         reason=_quote(reason),
@@ -243,12 +245,18 @@ def _list_filesystem_facts(findings: Findings, errors: str) -> Iterator[tuple[Ob
         values: _Values = {"path": filesystem.path}
         is_used = filesystem.is_named or filesystem.is_dependency
         if filesystem.is_read_only and is_used:
-            yield Observation(id=causes.READ_ONLY, values=values), bool(READ_ONLY.search(errors))
+            yield (
+                Observation(id=causes.READ_ONLY, values=values),
+                filesystem.is_own or bool(READ_ONLY.search(errors)),
+            )
         elif (is_used or is_reported) and (
             shortage := _find_shortage(filesystem, is_reported=is_reported and is_used)
         ):
             is_meant = not named or filesystem.path in named
-            yield Observation(id=shortage, values=values), is_meant and bool(NO_SPACE.search(errors))
+            yield (
+                Observation(id=shortage, values=values),
+                filesystem.is_own or (is_meant and bool(NO_SPACE.search(errors))),
+            )
 
 
 def _list_hidden_facts(findings: Findings, evidence: Evidence) -> Iterator[tuple[Observation, bool]]:

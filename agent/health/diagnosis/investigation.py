@@ -221,7 +221,9 @@ class Investigator:
 
         async def measure(tag: Tag, mount: Mount) -> None:
             shown = _name_filesystem(mount, mounts, subject)
-            filesystem = Filesystem(path=shown, is_dependency=True, is_read_only=mount.refuses_writes)
+            filesystem = Filesystem(
+                path=shown, is_dependency=True, is_own=tag == subject.tag, is_read_only=mount.refuses_writes
+            )
             if mount.refuses_writes:
                 filesystem = replace(filesystem, path=mount.mount_point)
             else:

@@ -72,6 +72,15 @@ def test_failure_of_kits_own_action_proves_full_disk() -> None:
     assert (cause.id, cause.observations) == ("disk-full", [])
 
 
+@pytest.mark.parametrize(("is_own", "expected"), [(True, "no-inodes"), (False, None)])
+def test_check_of_filesystem_itself_proves_its_shortage(is_own: bool, expected: str | None) -> None:
+    filesystems = [disk(free_inodes=0, is_own=is_own)]
+    cause = select_cause(
+        Findings(detail="/data is full", is_start=False, has_failed=False, filesystems=filesystems)
+    )
+    assert (cause and cause.id) == expected
+
+
 def test_error_blames_the_full_filesystem_that_it_names() -> None:
     named = disk(0, path="/var", is_dependency=False, is_named=True)
     assert select(lines=[NO_SPACE], filesystems=[disk(0), named]).values == {"path": "/var"}
