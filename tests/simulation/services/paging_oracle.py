@@ -85,6 +85,10 @@ class Oracle:
         if (duty := self._outage) is None:
             return
         is_paged = any(page.is_outage and page.at_s >= duty.since_s for page in world.pages)
+        # Both sides of a partition use one ID, and may also use the same words.
+        is_paged |= any(
+            "may be down" in page.text and page.at_s >= duty.since_s for page in world.open.values()
+        )
         # An open incident covers a brief relapse, but not a lasting one.
         is_covered = has_open and not duty.is_relapse
         duty.is_met |= is_paged or is_covered or (duty.is_relapse and world.server is not None)

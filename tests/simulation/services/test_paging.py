@@ -69,6 +69,16 @@ def test_restore_after_inconclusive_probe_is_no_outage() -> None:
     assert not any("outage" in page for page in play(Story.deny_owner, kill_owners_agent))
 
 
+def test_outage_during_partition_is_paged_with_the_id_of_the_other_side() -> None:
+    async def isolate_standby(story: Story) -> None:
+        story.cluster.network.isolate("b")
+
+    pages = play(isolate_standby, Story.cut_owners_power, nodes="abc")
+    assert [page for page in pages if "outage" in page] == [
+        "outage/1: app may be down (a stopped responding)"
+    ]
+
+
 def test_peer_pages_denial_on_owner_that_cannot_send() -> None:
     (page,) = play(Story.deny_and_mute_owner)
     assert page.startswith(f"standby/1: {AT_RISK}")
