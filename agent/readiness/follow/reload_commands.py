@@ -25,7 +25,11 @@ _NAMED_TEST = re.compile(
 # The application's own program with the usual option, which takes no value, as in `sshd -t`. After a
 # subcommand or a script, as in `podman exec -t`, the option may mean anything.
 _TEST_OPTION = re.compile(r"^\S+ (?:[-$].* )?-[tCc][a-z]{0,2}(?: -| *\d?>|$)")
-_INLINE_SCRIPT = re.compile(r"\S*\b(?:ba|da|z)?sh -(e?)c (.*)", re.DOTALL)
+_INLINE_SCRIPT = re.compile(
+    r"(?:\S*\benv )?\S*\b(?:ba|da|z)?sh ((?:-[a-z]*o \w+ |-[a-z]+ )*?-[a-z]*c) (.*)", re.DOTALL
+)
+# A program such as `su` passes a list of commands to a shell, so its status need not be that of the test.
+_PASSED_LIST = re.compile(r" (?:-[a-z]*c|--command)[ =].*(?:[;|\n]|(?<!>)&(?!>))", re.DOTALL)
 _PRINTERS = frozenset({"echo", "printf", "logger", ":"})
 
 
@@ -40,14 +44,15 @@ def tests_settings(commands: Sequence[Command], own_programs: Collection[str]) -
         name = program.rpartition("/")[2]
         line = " ".join([name, *arguments])
         is_test = _NAMED_TEST.search(line) or (name in own_programs and _TEST_OPTION.search(line))
-        return FAILS if is_test and name not in _PRINTERS else ANY
+        return FAILS if is_test and name not in _PRINTERS and not _PASSED_LIST.search(line) else ANY
 
     def stops_at_test(script: str) -> bool:
         return interpret(script, execute) == FAILS != interpret(script, lambda _words: ANY)
 
     def has_test(command: Command) -> bool:
         if inline := _INLINE_SCRIPT.fullmatch(command.arguments):
-            return stops_at_test(f"set -e\n{inline[2]}" if inline[1] else inline[2])
+            exits_on_error = re.search(r"-[a-z]*e", inline[1])
+            return stops_at_test(f"set -e\n{inline[2]}" if exits_on_error else inline[2])
         words = [command.program, *command.arguments.split()[1:]]
         return execute(words) == FAILS or stops_at_test(_read_script(command.program))
 

@@ -33,6 +33,9 @@ def counts(*lines):
         "/usr/bin/python3 /opt/shop/serve.py --check-config",
         "/bin/sh -c /usr/sbin/app -t >/dev/null && kill -HUP $MAINPID",
         "/bin/sh -ec /usr/sbin/app -t; kill -HUP $MAINPID",
+        "/usr/bin/env bash -lc /usr/sbin/app -t && kill -HUP $MAINPID",
+        "/bin/bash -eo pipefail -c /usr/sbin/app -t; kill -HUP $MAINPID",
+        "/bin/su app -c /opt/app --check 2>&1",
     ],
 )
 def test_reload_with_a_test_counts(line):
@@ -57,6 +60,9 @@ def test_reload_with_a_test_counts(line):
         "/bin/sh -c /usr/sbin/app -t | logger && kill -HUP $MAINPID",
         "/bin/sh -c /usr/sbin/app -t && kill -HUP $MAINPID || true",
         "/bin/sh -c exit 1",
+        "/bin/bash -lc /opt/app --check && kill -HUP $MAINPID || true",
+        "/bin/bash -o pipefail -c /opt/app --check --quiet; kill -HUP $MAINPID",
+        "/bin/su app -c /opt/app --check --quiet; kill -HUP $MAINPID",
     ],
 )
 def test_reload_that_succeeds_with_a_typo_does_not_count(line):
