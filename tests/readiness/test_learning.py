@@ -153,6 +153,14 @@ def test_pam_file_is_found_by_a_setting_and_libpam_alone_requires_nothing(pair):
             assert {Path(path).name for path in found} == {"ftp", "common", "stack", "other", "shells"}
 
 
+def test_pam_stacks_are_followed_to_any_depth(pair):
+    stacks = {"ftp": "substack a", "a": "substack b", "b": "include c", "c": "substack d", "d": "substack a"}
+    for name, rule in stacks.items():
+        pair.owner.write(f"pam.d/{name}", f"auth {rule}")
+    with pair.on(pair.owner):
+        assert {Path(path).name for path in logins.describe_logins(["ftp"], []).digests} == set(stacks)
+
+
 def test_unit_has_pam_names_only_if_it_has_loaded_libpam(monkeypatch):
     maps = {1: "/usr/lib/libpam.so.0.85.1", 2: "/usr/lib/libc.so.6"}
     monkeypatch.setattr(logins.procfs, "read_mappings", lambda pid: [Mock(target=maps[pid])])

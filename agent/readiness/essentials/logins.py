@@ -7,6 +7,7 @@ They belong to the whole host, so they never follow, and `--copy` takes them onl
 from __future__ import annotations
 
 import hashlib
+import os
 import re
 from collections.abc import Collection, Iterable
 from contextlib import suppress
@@ -53,9 +54,13 @@ def describe_logins(names: Collection[str], files: Collection[Path]) -> Logins:
     if not found:
         return Logins()
     found.add(PAM_DIRECTORY / "other")
-    found |= find_included_files(found)
-    found |= {PAM_DIRECTORY / name for file in found for name in _SUBSTACK.findall(_read(file))}
-    found |= {*find_included_files(found), SHELLS}
+    pending = set(found)
+    while pending:
+        pending |= find_included_files(pending)
+        found |= pending
+        stacks = (PAM_DIRECTORY / name for file in pending for name in _SUBSTACK.findall(_read(file)))
+        pending = {Path(os.path.normpath(stack)) for stack in stacks} - found
+    found.add(SHELLS)
     shells = sorted({line.rpartition(":")[2] for line in _read(PASSWD).splitlines()})
     return Logins(
         {str(file): compute_digest(file, shells) for file in sorted(found) if file.is_file()}, shells
