@@ -19,12 +19,14 @@ _BY_FAMILY = 20
 _ESTABLISHED, _CLOSE_WAIT, _LISTEN = 1, 8, 10
 _MAX_SOCKETS = 50_000  # for each address family
 _REQUEST = struct.Struct("=BBxxI2s46x")  # family, protocol, states and local port
-_SOCKET = struct.Struct("=xB2x2s38xQ4xI8xI")  # state, local port, cookie, receive queue and inode
+_SOCKET = struct.Struct("=xB2x2s2x16s20xQ4xI8xI")  # state, local port and address, cookie, queue and inode
+_MAPPED_PREFIX = bytes(10) + b"\xff\xff"
 
 
 class _Socket(NamedTuple):
     state: int
     port: int
+    address: bytes  # It is all zeros for a wildcard.
     cookie: int  # The kernel never reuses it.
     queued: int  # For a listener, the length of its accept queue.
     inode: int  # A connection has none until it is accepted.
@@ -64,7 +66,7 @@ def sample_queues() -> dict[int, AcceptQueue]:
     before = _list_busy_listeners()
     if not before:
         return {}
-    connections = {port: [*_list_sockets(1 << _ESTABLISHED | 1 << _CLOSE_WAIT, port)] for port in before}
+    connections = {port: _list_connections(port, listeners) for port, listeners in before.items()}
     return {
         port: AcceptQueue(
             inodes=frozenset(str(listener.inode) for listener in listeners),
@@ -81,6 +83,14 @@ def sample_queues() -> dict[int, AcceptQueue]:
     }
 
 
+def _list_connections(port: int, listeners: list[_Socket]) -> list[_Socket]:
+    """Return the connections of some listeners. Another server may use their port at another address."""
+    addresses = {listener.address for listener in listeners}
+    has_wildcard = not all(map(any, addresses))
+    connections = _list_sockets(1 << _ESTABLISHED | 1 << _CLOSE_WAIT, port)
+    return [found for found in connections if has_wildcard or found.address in addresses]
+
+
 def _list_busy_listeners() -> dict[int, list[_Socket]]:
     listeners = defaultdict[int, list[_Socket]](list)
     for listener in _list_sockets(1 << _LISTEN):
@@ -93,6 +103,7 @@ def _list_sockets(states: int, port: int = 0) -> Iterator[_Socket]:
     for family in (socket.AF_INET, socket.AF_INET6):
         body = _REQUEST.pack(family, socket.IPPROTO_TCP, states, port.to_bytes(2))
         for response in islice(responses(_SOCK_DIAG, _BY_FAMILY, DUMP, body), _MAX_SOCKETS):
-            state, local_port, cookie, queued, inode = _SOCKET.unpack_from(response.content)
+            state, local_port, address, cookie, queued, inode = _SOCKET.unpack_from(response.content)
             if port in {0, int.from_bytes(local_port)}:
-                yield _Socket(state, int.from_bytes(local_port), cookie, queued, inode)
+                address = address[:4] if family == socket.AF_INET else address.removeprefix(_MAPPED_PREFIX)
+                yield _Socket(state, int.from_bytes(local_port), address, cookie, queued, inode)

@@ -126,6 +126,20 @@ def test_queue_that_never_shrinks_but_moves_is_not_reported(server: Server, arri
     assert server.events == []
 
 
+def test_server_at_same_port_of_another_address_hides_no_frozen_one(server: Server) -> None:
+    with ExitStack() as stack:
+        endpoint = "127.0.0.2", server.listener.getsockname()[1]
+        other = stack.enter_context(socket.create_server(endpoint))
+
+        def serve_one() -> None:
+            stack.enter_context(socket.create_connection(endpoint, 60))
+            stack.enter_context(other.accept()[0])
+
+        server.connect()
+        server.wait(STALL_S + 30, serve_one)
+    assert len(server.events) == 1
+
+
 def test_abandoned_connection_to_port_that_is_only_a_lock_is_not_reported(server: Server) -> None:
     server.connect().close()
     server.wait(STALL_S + 60)
