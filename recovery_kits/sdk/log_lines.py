@@ -74,6 +74,8 @@ _EXCEPTION = re.compile(
 )
 _TRACEBACK = "Traceback (most recent call last):"
 _CHAIN = re.compile(r".* above exception.*:$")  # Python joins two tracebacks with such a line.
+_GROUP = f"+ Exception Group {_TRACEBACK}"
+_MEMBER = re.compile(r"\s*\| ([\w.]+(?<!Group)(?::.*|$))")  # An exception inside the margin of a group.
 _SYSTEM_ERROR = re.compile("|".join(re.escape(os.strerror(code)) for code in errno.errorcode), re.IGNORECASE)
 _SHORTAGES = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.ENOMEM, errno.EIO, errno.EMFILE)
 _SHORTAGE = re.compile("|".join(map(os.strerror, _SHORTAGES)), re.IGNORECASE)
@@ -192,7 +194,11 @@ def _split_messages(texts: Sequence[str], marked: set[str]) -> Iterator[tuple[Gr
         # A trace beneath a warning describes an exception that the application has handled.
         is_handled = index > 0 and "WARN" in texts[index - 1][:MAX_GRADED_CHARS]
         traced = Grade.ROUTINE if is_handled else Grade.EXCEPTION
-        if text.endswith(_TRACEBACK):
+        if text.endswith(_GROUP):
+            group = list(takewhile(lambda line: line.lstrip().startswith(("|", "+-")), texts[index + 1 :]))
+            yield from ((traced, member[1]) for member in map(_MEMBER.match, group) if member)
+            index += len(group)
+        elif text.endswith(_TRACEBACK):
             end = _find_end_of_traceback(texts, index)
             frames = [line for line in texts[index:end] if line.lstrip().startswith('File "')]
             yield from ((min(traced, Grade.PLAIN), frame) for frame in frames[-1:])

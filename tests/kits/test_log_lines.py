@@ -86,6 +86,19 @@ Traceback (most recent call last):
 gunicorn.errors.HaltServer: <HaltServer 'Worker failed to boot.' 3>""",
         "ModuleNotFoundError: No module named 'flsk'",
     ),
+    "python task group": (
+        """  + Exception Group Traceback (most recent call last):
+  |   File "/srv/app/app.py", line 5, in main
+  |     async with asyncio.TaskGroup() as group:
+  | ExceptionGroup: unhandled errors in a TaskGroup (1 sub-exception)
+  +-+---------------- 1 ----------------
+    | Traceback (most recent call last):
+    |   File "/srv/app/app.py", line 3, in connect
+    |     url = os.environ["DB_URL"]
+    | KeyError: 'DB_URL'
+    +------------------------------------""",
+        "KeyError: 'DB_URL'",
+    ),
     "haproxy": (
         """[NOTICE]   (402) : haproxy version is 2.6.12-1
 [ALERT]    (402) : config : parsing [/etc/haproxy/haproxy.cfg:35]: unknown keyword 'bnd'
