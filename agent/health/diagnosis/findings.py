@@ -36,7 +36,7 @@ MAX_PATHS = 4
 MAX_PROOFS = 2
 SAME_CHARS = 40  # A text that has this much of a line is taken to quote it.
 NO_SPACE = re.compile(
-    r"(?i)no space left|disk (?:is )?full|\bENOSPC\b|\b(?:errno|errcode|error):? 28\b"
+    r"(?i)no space left|disk (?:is )?full|\bENOSPC\b|\b(?:errno|errcode|(?:got|os|system) error):? 28\b"
     r"|空き領域がありません"
 )
 READ_ONLY = re.compile(
@@ -241,6 +241,7 @@ def _list_filesystem_facts(findings: Findings, errors: str) -> Iterator[tuple[Ob
     is_reported = bool(findings.search(NO_SPACE))
     filesystems = sorted(findings.filesystems, key=_rank_filesystem)
     named = {item.path for item in filesystems if item.is_named and _find_shortage(item, is_reported=True)}
+    has_named = any(item.is_named for item in filesystems)
     for filesystem in filesystems:
         values: _Values = {"path": filesystem.path}
         is_used = filesystem.is_named or filesystem.is_dependency
@@ -252,7 +253,9 @@ def _list_filesystem_facts(findings: Findings, errors: str) -> Iterator[tuple[Ob
         elif (is_used or is_reported) and (
             shortage := _find_shortage(filesystem, is_reported=is_reported and is_used)
         ):
-            is_meant = not named or filesystem.path in named
+            # A link may lead from a named file to this filesystem, but only a full one is blamed for that.
+            is_likely = not has_named or bool(_find_shortage(filesystem, is_reported=False))
+            is_meant = filesystem.path in named if named else is_likely
             yield (
                 Observation(id=shortage, values=values),
                 filesystem.is_own or (is_meant and bool(NO_SPACE.search(errors))),

@@ -67,6 +67,20 @@ def test_error_that_application_has_outlived_proves_nothing(lines: list[str], is
     assert (cause.lines == lines[:1]) is is_proved
 
 
+@pytest.mark.parametrize(
+    ("error", "is_proved"),
+    [("Got error 28 from storage engine", True), ("cURL error 28: Connection timed out", False)],
+)
+def test_error_number_proves_full_disk_only_if_it_is_the_systems(error: str, is_proved: bool) -> None:
+    assert select(lines=[f"ERROR: {error}"], filesystems=[disk(0)]).is_fact is is_proved
+
+
+def test_error_about_file_elsewhere_does_not_blame_disk_that_has_some_room() -> None:
+    elsewhere = disk(path="/tmp", is_dependency=False, is_named=True)
+    cause = select(lines=[f"ERROR: /tmp/import: {ENOSPC}"], filesystems=[disk(40), elsewhere])
+    assert (cause.is_fact, cause.observations) == (False, [FULL])
+
+
 def test_failure_of_kits_own_action_proves_full_disk() -> None:
     cause = select(detail="cannot write /data/pid: No space left on device", filesystems=[disk(0)])
     assert (cause.id, cause.observations) == ("disk-full", [])
