@@ -129,7 +129,7 @@ def select_evidence(*sources: Sequence[str], is_start: bool = True, has_ended: b
     candidates = _list_candidates(logs, errors, lead, has_ended=has_ended)
     lines = tuple(message.text for message in sorted(_limit(candidates)))
     final = tuple(message.text for message in _list_final(messages, lead, has_ended=has_ended))
-    if lead is None or not _stands_out(lead, errors):
+    if lead is None or not _stands_out(lead, messages):
         return Evidence(lines, final_errors=final)
     quote = " ".join(message.text for message in (lead, *_list_details(logs[lead.source], lead)))
     return Evidence(lines, quote, lead.grade, final)
@@ -269,14 +269,15 @@ def _demote_survived(message: _Message) -> _Message:
     return message._replace(grade=Grade.ERROR) if is_survived else message
 
 
-def _stands_out(lead: _Message, errors: Sequence[_Message]) -> bool:
-    """Return whether an error may stand for the failure, although that is only a guess."""
+def _stands_out(lead: _Message, messages: Sequence[_Message]) -> bool:
+    """Return whether an error may stand for the failure. Of several ordinary ones, any may be harmless."""
     if lead.grade >= Grade.EXCEPTION:
         return True
-    own = [message for message in errors if message.source == lead.source]
-    if lead.grade is Grade.ERROR:
-        return any(message.grade is Grade.ERROR and message.following < FINAL_LINES for message in own)
-    return own[-1].following == 0 and len({_identify(message) for message in errors}) == 1
+    # Without a label, any other line may matter more.
+    least = Grade.ERROR if lead.grade is Grade.ERROR else Grade.PLAIN
+    rivals = [message for message in messages if message.grade >= least]
+    is_final = any(message.following < FINAL_LINES for message in rivals)
+    return is_final and all(_is_same(_identify(lead), _identify(message)) for message in rivals)
 
 
 def _list_details(log: Sequence[_Message], heading: _Message) -> Sequence[_Message]:

@@ -56,7 +56,7 @@ Bad directive or wrong number of arguments""",
 2027-01-04  5:00:01 0 [Note] InnoDB: Completed initialization of buffer pool
 2027-01-04  5:00:02 0 [ERROR] /usr/sbin/mariadbd: unknown variable 'max_conections=3'
 2027-01-04  5:00:02 0 [ERROR] Aborting""",
-        "[ERROR] /usr/sbin/mariadbd: unknown variable 'max_conections=3'",
+        "",
     ),
     "apache": (
         """AH00558: apache2: Could not reliably determine the server's fully qualified domain name
@@ -145,7 +145,7 @@ Caused by: java.net.UnknownHostException: db.example
         """Invalid maximum heap size: -Xmx2GB
 Error: Could not create the Java Virtual Machine.
 Error: A fatal exception has occurred. Program will exit.""",
-        "Error: Could not create the Java Virtual Machine.",
+        "",
     ),
     "harmless complaint": (
         f"{NO_PID}\nStarting\nFATAL: the journal is too old",
@@ -155,6 +155,8 @@ Error: A fatal exception has occurred. Program will exit.""",
     "survived error": ("ERROR: no metrics\n" + "INFO loading\n" * 9 + "a.conf:12: '}' expected", ""),
     "long shutdown": ("one\nno key db\nFATAL: it ends\n" + "INFO stopping\n" * 99, "FATAL: it ends"),
     "journal priority": ("starting\n<3>a.conf:12: '}' expected\nexiting", "a.conf:12: '}' expected"),
+    "harmless error": ("ERROR telemetry is off; continuing\nError: db: connection refused", ""),
+    "reordered streams": (f"the lock is held\n{NO_PID}", ""),
     "dos line endings": ("start.sh: 2: cd\r: not found", ""),
     "summary": ("14 tables checked, 0 failed\nno error was found", ""),
     "no error": ("starting\nWARNING: could not read the cache\nready", ""),
@@ -169,6 +171,9 @@ CAUSES = {
     "japanese": "設定を読み込めません",
     "japanese reason": "アドレスは既に使用中です",
     "rust": "no key db",
+    "mariadb": "max_conections",
+    "harmless error": "connection refused",
+    "reordered streams": "the lock is held",
     "java option": "-Xmx2GB",
     "harmless complaint without error": "the journal is too old",
     "survived error": "a.conf:12",

@@ -29,7 +29,7 @@ from agent.api.reports.condition_view import CONFIG_FILE, KEY_FILE, is_timely_st
 from agent.api.reports.evidence import Evidence
 from agent.health.causes.aws_causes import explain_aws
 from agent.health.causes.client_causes import explain_client_paths, explain_pools, explain_stalls
-from agent.health.causes.inconclusive_causes import describe_silence, explain_inconclusive
+from agent.health.causes.inconclusive_causes import describe_silence, explain_inconclusive, list_evidence
 from agent.health.causes.node_causes import explain_absences, explain_arbiter
 from agent.health.causes.resource_causes import explain_resources
 from agent.health.causes.symptoms import (
@@ -248,6 +248,7 @@ def _add_reason(symptoms: Symptoms, view: HierarchyView, reason: Saying) -> None
     symptoms.claim_reasons(fault, view, reason.__eq__)
     if reason.id == "inconclusive":
         fault.tags += shown.values["tags"][:1]
+        fault.lines = list_evidence(symptoms.status, view, shown.values["tags"][0])
     if reason.id == "unfit":
         conditions = symptoms.find_conditions(*_DISQUALIFYING_CONDITIONS)
         symptoms.claim_problems(fault, [item for item in conditions if list_nodes(item) == [node]], show=True)

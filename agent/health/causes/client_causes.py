@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from agent.api.lookup import find_label
 from agent.api.reports import Advice, ClientPathView, HierarchyView, Problem, Saying, Statement, Values
 from agent.api.reports.causes import CERTIFICATE_EXPIRED
-from agent.health.causes.inconclusive_causes import describe_silence
+from agent.health.causes.inconclusive_causes import describe_silence, list_evidence
 from agent.health.causes.symptoms import (
     Fault,
     Symptoms,
@@ -130,6 +130,7 @@ def _explain_silence(symptoms: Symptoms, view: HierarchyView, path: ClientPathVi
     )
     fault = symptoms.add_fault("client-path", cause, advice, [owner])
     fault.is_proved = False
+    fault.lines = list_evidence(symptoms.status, view, path.tag)
     why = next(item.nodes[owner].why for item in view.resources if item.tag == path.tag)
     fault.add_consequence(describe_reason(Saying(id="told", values={"why": why})))
     explained = {tag for item in symptoms.faults if owner in item.nodes for tag in item.tags}

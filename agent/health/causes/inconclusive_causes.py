@@ -54,6 +54,12 @@ def describe_silence(status: StatusReport, view: HierarchyView, tag: str) -> tup
     return None
 
 
+def list_evidence(status: StatusReport, view: HierarchyView, tag: str) -> list[str]:
+    """Return the errors that a running resource has logged while it fails its check."""
+    own = (cause for cause in status.diagnoses if (cause.tag, cause.nodes) == (tag, [view.owner]))
+    return next((cause.lines for cause in own if cause.lines != [cause.values.get("line")]), [])
+
+
 def _list_facts(status: StatusReport, view: HierarchyView) -> list[Cause]:
     """Return the facts about the resources whose check is inconclusive on the owner, dependents first."""
     states = ((resource.tag, resource.nodes.get(view.owner or "")) for resource in view.resources)

@@ -108,11 +108,6 @@ class Findings:
         """Return the output of all sources."""
         return [line for lines in (self.lines, *self.logs) for line in lines]
 
-    @property
-    def is_silent(self) -> bool:
-        """Return whether the latest health check got no response."""
-        return bool(self.answer) and not self.responds
-
     def search(self, error: re.Pattern[str]) -> list[str]:
         """Return the lines of the output and the kit's reason that contain `error`."""
         return list(filter(error.search, (*self.all_lines, join_output(self.detail, self.output))))
@@ -166,12 +161,11 @@ def _describe(findings: Findings, evidence: Evidence, proved: Observation | None
     answer = _quote(join_output(findings.answer, findings.answer_output))
     if proved is not None:
         return Cause(id=proved.id, values=proved.values, evidence=line or answer)
-    if not findings.has_failed:
-        is_explained = line and findings.is_silent
-        return Cause(id=causes.LOG_LINE, values={"line": line}, evidence=answer) if is_explained else None
+    if not (findings.has_failed or (findings.answer and evidence.lines)):
+        return None
     # A running application also logs errors about its clients' requests, and a signal allows no last words.
     is_doubtful = findings.responds or findings.has_signal
-    if line and (evidence.grade >= Grade.EXCEPTION or not is_doubtful):
+    if line and (not is_doubtful or (findings.has_failed and evidence.grade >= Grade.EXCEPTION)):
         return Cause(id=causes.LOG_LINE, values={"line": line}, evidence=answer)
     if findings.is_killed and findings.has_oom_kills and not findings.names_oom_victims:
         # The counter covers the whole host, so it does not prove that the application was the victim.
@@ -211,7 +205,7 @@ def _select_evidence(findings: Findings) -> Evidence:
     if findings.is_killed and not findings.is_start:  # The application had no opportunity to comment.
         return Evidence()
     sources = [drop_aborted_connections(lines) for lines in (findings.lines, *findings.logs)]
-    if not findings.has_failed:  # The application may only be slow.
+    if not (findings.has_failed or findings.responds):  # The application may only be slow.
         line = next(filter(None, map(find_grave_line, sources)), "")
         return Evidence((line,), line, Grade.FATAL, (line,)) if line else Evidence()
     if findings.hangs:

@@ -110,7 +110,7 @@ class Investigator:
         if findings.has_failed:
             steps += [self._read_logs(subject, findings), self._read_kernel_log(subject, findings)]
             steps.append(self._find_suspended(subject, findings))
-        elif findings.is_silent and not findings.expired_target:
+        elif findings.answer and not findings.expired_target:
             steps.append(self._read_logs(subject, findings))
         await _run_steps(subject, steps)
         if findings.has_failed:

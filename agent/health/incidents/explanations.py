@@ -73,6 +73,9 @@ class Explainer:
     def find_output(self, why: Mapping[str, Any]) -> str:
         """Return the output that explains a symptom best: that of its diagnosis, or else its own."""
         found = self._find_diagnosis(why)
+        if classify(why) == {FaultKind.CLIENT_PATH} and (entry := self._find_entry(why)) is not None:
+            own = (item for item in self._status.diagnoses if item.tag in entry.explains.tags)
+            found = next((item for item in own if set(item.nodes) <= set(entry.nodes)), None)
         return (found.output if found is not None else "") or find_output(why)
 
     def _find_diagnosis(self, why: Mapping[str, Any]) -> Cause | None:

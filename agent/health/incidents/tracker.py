@@ -107,7 +107,17 @@ class _Episode:
         """Retain the diagnosis of the first failure, unless a more decisive one is already known."""
         found = find_diagnosis(status, self.failure.why) if self.failure is not None else None
         known = self.diagnosis
-        if found is not None and (known is None or known.is_provisional or found.rank < known.rank):
+        if found is not None and (
+            known is None
+            or known.is_provisional
+            or found.rank < known.rank
+            or (
+                found.rank == known.rank
+                and found.is_failed_start
+                and found.output
+                and not known.is_failed_start
+            )
+        ):
             self.diagnosis = found
         is_provisional = found is not None and found.is_provisional
         self.awaits_recovery = is_provisional and now < self.failed_at + RECOVERY_WAIT_S

@@ -8,8 +8,12 @@ from msgspec.structs import replace
 from agent.api.reports import ResourceOnNode, StatusReport
 from agent.api.reports.causes import Cause
 from agent.api.reports.evidence import Evidence
+from agent.health.health import with_health
+from agent.health.incidents.explanations import Explainer
+from agent.health.incidents.observations import observe
 from agent.health.verdict import advice_text
 from agent.i18n import LANGUAGES
+from agent.notify.incident import Subject, Topic
 from tests.api.example_reports import resources
 from tests.health.causes.test_cause_wording import advice_of, with_states
 from tests.health.causes.test_causes import (
@@ -66,6 +70,20 @@ def test_silent_application_is_one_entry_without_firewall(
 def test_firewall_is_named_despite_unrelated_inconclusive_check(report: StatusReport) -> None:
     assert "firewall" in advice_text(health_of(report).causes[0].advice, "db-01")
     assert len(health_of(report).causes) == 2
+
+
+def test_running_application_that_fails_its_clients_shows_its_errors() -> None:
+    found = replace(diagnosis("check-answer", answer="500"), lines=["no such column"])
+    assert [entry.output for entry in health_of(unreachable(found)).causes] == found.lines
+    assert [entry.output for entry in health_of(with_states({DATABASE: SILENT}, found)).causes] == found.lines
+
+
+def test_page_about_client_path_has_the_evidence_as_its_output() -> None:
+    found = replace(OPEN_FILES, reason="it is silent", lines=["Too many open files"])
+    report = with_health(unreachable(found.conceal()), Evidence())
+    seen = observe(report, Evidence())
+    subject = Subject("groupware", Topic.OUTAGE)
+    assert Explainer(report, subject).find_output(seen[subject].why) == "Too many open files"
 
 
 def test_error_is_quoted_before_client_path_fails() -> None:

@@ -95,6 +95,13 @@ def test_check_of_filesystem_itself_proves_its_shortage(is_own: bool, expected: 
     assert (cause and cause.id) == expected
 
 
+def test_inconclusive_check_that_gets_errors_has_evidence() -> None:
+    lines = ["ERROR no such column: discount", *["INFO GET /"] * 99]
+    check: dict[str, Any] = {"answer": "500", "responds": True, "has_failed": False, "is_start": False}
+    assert select(lines=lines, **check).lines == lines[:1]
+    assert select_cause(Findings(detail="", lines=lines[1:], **check)) is None
+
+
 def test_error_blames_the_full_filesystem_that_it_names() -> None:
     named = disk(0, path="/var", is_dependency=False, is_named=True)
     assert select(lines=[NO_SPACE], filesystems=[disk(0), named]).values == {"path": "/var"}
