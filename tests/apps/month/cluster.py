@@ -40,7 +40,11 @@ def run_month(site: Site, services: Sequence[Service], reports: Mapping[str, Rep
     try:
         runs = []
         for hierarchy in hierarchies:
-            output = containers.protect(site, hierarchy.service, *(["--follow"] if plan.follows else []))
+            options = ["--follow"] if plan.follows else []
+            # Both run as www-data, so the wiki's data may be that of nginx until the wiki is protected.
+            if hierarchy.service.name == "nginx" and "dokuwiki" in reports:
+                options.append("--accept /var/lib/dokuwiki")
+            output = containers.protect(site, hierarchy.service, *options)
             runs.append((hierarchy, output, candidates.get(hierarchy.service, {})))
             hierarchy.report.announce("protected")
         for run in [pool.submit(_run_application, *arguments, plan) for arguments in runs]:
