@@ -261,6 +261,8 @@ class IncidentTracker:
         if (failure := self._events.read(event, self._status)) is None:
             return
         subject = Subject(str(event.notice.hierarchy), Topic.OUTAGE)
+        if failure.why["id"] == "incident-found-stopped" and self._is_impaired(subject.service, failure.why):
+            return  # A new agent restores such a resource, because its first check fails.
         resolved = [time for time in self._ledger.resolution_times(subject) if time <= self._status.time]
         if event.time > max(self._start_time, self._status.time - RECENT_S, *resolved):
             watch = self._watches[subject]
@@ -274,6 +276,16 @@ class IncidentTracker:
             if watch.has_recovered:
                 watch.relapse = watch.relapse or _Episode(failure.since, self._now)
                 watch.relapse.add_failure(failure, self._now)
+
+    def _is_impaired(self, name: str, why: Phrase) -> bool:
+        """Return whether an open incident says that the resource of `why` has failed, but still serves."""
+        causes = self._ledger.open_causes(Subject(name, Topic.STANDBY))
+        return any(
+            classify(clause) == {FaultKind.IMPAIRMENT}
+            and find_failed_resource(clause) == find_failed_resource(why)
+            for cause in causes
+            for clause in cause.get("clauses", ())
+        )
 
     def _is_premature(self, node: str, announcement: Announcement) -> bool:
         """Return whether a peer has resolved the incident of a condition that is still active here."""

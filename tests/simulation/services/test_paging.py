@@ -62,11 +62,12 @@ def test_outage_after_total_power_loss_is_paged_beside_open_incident() -> None:
     assert pages[-1].startswith("outage/4: app may be down")
 
 
-def test_restore_after_inconclusive_probe_is_no_outage() -> None:
+@pytest.mark.parametrize("fault", [Story.deny_owner, Story.fail_volume_beside_ineligible_standbys])
+def test_restore_of_resource_that_may_have_kept_serving_is_no_outage(fault: Step) -> None:
     async def kill_owners_agent(story: Story) -> None:
         story.owner.kill_agent()
 
-    assert not any("outage" in page for page in play(Story.deny_owner, kill_owners_agent))
+    assert not any("outage" in page for page in play(fault, kill_owners_agent))
 
 
 def test_outage_during_partition_is_paged_with_the_id_of_the_other_side() -> None:
