@@ -5,6 +5,7 @@ Invariant: no device number decides this, because a filesystem of its own may ju
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -20,7 +21,8 @@ def list_moving_directories(kits: Iterable[Kit[Any]]) -> Iterator[Path]:
             yield kit.storage().root
         elif kit.kind == "systemd" and kit.parameters.unit.endswith(".mount"):
             name = kit.parameters.unit.removesuffix(".mount").replace("-", "/")
-            yield Path("/", re.sub(r"\\x([0-9a-f]{2})", lambda match: chr(int(match[1], 16)), name))
+            path = re.sub(rb"\\x([0-9a-f]{2})", lambda match: bytes([int(match[1], 16)]), name.encode())
+            yield Path("/", os.fsdecode(path))
         elif kit.kind == "ocf" and kit.parameters.which.name == "Filesystem":
             directory = str(kit.parameters.parameters.get("directory", ""))
             if directory.startswith("/"):

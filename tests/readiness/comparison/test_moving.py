@@ -17,13 +17,13 @@ from tests.support.waiting import on_loop
 def test_mount_units_and_the_filesystem_agent_move_their_directories():
     kits = [
         SimpleNamespace(kind="systemd", parameters=SimpleNamespace(unit=unit))
-        for unit in (r"srv-my\x2dapp.mount", "srv-app.service")
+        for unit in (r"srv-my\x2dapp-\xe5\xbd\xb1.mount", "srv-app.service")
     ]
     kits += [
         SimpleNamespace(kind="ocf", parameters=OcfParameters(agent=agent, parameters={"directory": path}))
         for agent, path in (("heartbeat:Filesystem", "/data"), ("heartbeat:exportfs", "/export"))
     ]
-    assert list(list_moving_directories(kits)) == [Path("/srv/my-app"), Path("/data")]
+    assert list(list_moving_directories(kits)) == [Path("/srv/my-app/影"), Path("/data")]
 
 
 @pytest.mark.slow
