@@ -17,11 +17,13 @@ from agent.system.files import user_paths
 from agent.system.systemd.unit_properties import Command
 
 MAX_SCRIPT_BYTES = 64 << 10
-# Any program that is asked in so many words, as with `--validate`, `configtest` or `named-checkconf`.
+# Any program that is asked in so many words, as with `check config`, `configtest` or `named-checkconf`.
 _NAMED_TEST = re.compile(
-    r"(?:^| )(?:--(?:test|check|verify)|(?:--)?validate|(?:\S*-)?conf(?:ig)?[-_]?(?:test|check)"
+    r"(?:^| )(?:(?:\S*-)?conf(?:ig)?[-_]?(?:test|check)"
     r"|(?:\S*-)?(?:test|check|validate|verify)[-_ ]?(?:conf|config|configuration|parm))(?: |$)"
 )
+# These words may test anything, as in `sha256sum --check`, unless they follow the application's own program.
+_TEST_WORD = re.compile(r"--(?:test|check|verify)|(?:--)?validate")
 # The application's own program with the usual option, which takes no value, as in `sshd -t`. After a
 # subcommand or a script, as in `podman exec -t`, the option may mean anything.
 _TEST_OPTION = re.compile(r"^\S+ (?:[-$].* )?-[tCc][a-z]{0,2}(?: -| *\d?>|$)")
@@ -44,6 +46,7 @@ def tests_settings(commands: Sequence[Command], own_programs: Collection[str]) -
         name = program.rpartition("/")[2]
         line = " ".join([name, *arguments])
         is_test = _NAMED_TEST.search(line) or (name in own_programs and _TEST_OPTION.search(line))
+        is_test = is_test or _asks_own_program([name, *arguments], own_programs)
         return FAILS if is_test and name not in _PRINTERS and not _PASSED_LIST.search(line) else ANY
 
     def stops_at_test(script: str) -> bool:
@@ -57,6 +60,14 @@ def tests_settings(commands: Sequence[Command], own_programs: Collection[str]) -
         return execute(words) == FAILS or stops_at_test(_read_script(command.program))
 
     return any(has_test(command) for command in commands if not command.ignores_errors)
+
+
+def _asks_own_program(words: Sequence[str], own_programs: Collection[str]) -> bool:
+    """Return whether a word for a test follows the application's program, or a variable that runs one."""
+    for index, word in enumerate(words):
+        if word.rpartition("/")[2] in own_programs or (index == 0 and word.startswith("$")):
+            return any(map(_TEST_WORD.fullmatch, words[index + 1 :]))
+    return False
 
 
 def _read_script(program: str) -> str:

@@ -55,6 +55,8 @@ def test_reload_with_a_test_counts(line):
         "/usr/bin/test -f /run/app.pid",
         "/usr/bin/pkill -c -HUP app",
         "/usr/bin/logger validate",
+        "/usr/bin/sha256sum --check /opt/sums",
+        "/sbin/start-stop-daemon --stop --test --exec /usr/sbin/app",
         "/opt/validate/healthcheck",
         "/bin/sh -c /usr/sbin/app -t; kill -HUP $MAINPID",
         "/bin/sh -c /usr/sbin/app -t | logger && kill -HUP $MAINPID",
