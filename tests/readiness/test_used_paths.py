@@ -22,7 +22,15 @@ from agent.protect.standbys import compared
 from agent.readiness.comparison import usage
 from agent.readiness.comparison.packages import Package
 from agent.readiness.comparison.scope import Scope
-from agent.readiness.essentials import examiner, exemptions, holdings, need_list, observations, used_owner
+from agent.readiness.essentials import (
+    credentials,
+    examiner,
+    exemptions,
+    holdings,
+    need_list,
+    observations,
+    used_owner,
+)
 from agent.readiness.essentials.code import CodeTree
 from agent.readiness.essentials.faults import Fault, Permissions
 from agent.readiness.essentials.learning import Learned
@@ -168,6 +176,24 @@ def pair(tmp_path, monkeypatch):
         monkeypatch.setattr(module, "is_distributed", lambda path: path.startswith(f"{root}/usr/"))
     monkeypatch.setattr(used_owner, "find_owner_names", lambda _status: ("root", "root"))
     return hosts
+
+
+@pytest.mark.parametrize(
+    ("name", "is_needed"),
+    [("etc/tls/site.key", True), ("etc/users", True), ("opt/site.pem", True), ("opt/data", False)],
+)
+@on_loop
+async def test_file_that_a_setting_names_must_exist_if_the_owner_has_it(pair, monkeypatch, name, is_needed):
+    monkeypatch.setattr(credentials, "ETC", pair.root / "etc")
+    monkeypatch.setattr(credentials, "_CREDENTIAL", re.compile(r".*\.(pem|key)"))  # It must match in /tmp.
+    for host in (pair.owner, pair.standby):
+        host.write("etc/app.conf", f"use {pair.root / name};\nsecret {pair.root}/etc/{'x' * 300};")
+    settings = [str(pair.root / "etc/app.conf")]
+    assert await pair.list_checks(compared=settings) == []
+    pair.owner.write(name)
+    assert await pair.list_checks(compared=settings) == ["needed-file"] * is_needed
+    pair.standby.write(name, "its own contents")
+    assert await pair.list_checks(compared=settings) == []
 
 
 @pytest.mark.parametrize("name", [WAR, "etc/shells", "mnt/keys/licence"])

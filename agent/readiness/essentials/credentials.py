@@ -1,6 +1,7 @@
-"""Finds out whether an application relies on the certificate and key that Debian generates for each host.
+"""Finds the certificates, the keys and the files in /etc that an application's active settings name.
 
-Their contents differ between nodes, so no comparison covers them. The functions block.
+A server reads such a file only at its start, so no inspection of its processes sees it. Each node may have
+its own contents, as with the certificate that Debian generates for each host. The functions block.
 """
 
 from __future__ import annotations
@@ -12,9 +13,12 @@ from pathlib import Path
 from agent.executor.starts.data_placement import resolve
 from agent.readiness.comparison.discovery import ETC
 from agent.readiness.comparison.links import find_named_paths, read_settings
+from agent.readiness.comparison.scope import always_differs, is_host_wide
 
 GENERATED_CREDENTIALS = ("/etc/ssl/certs/ssl-cert-snakeoil.pem", "/etc/ssl/private/ssl-cert-snakeoil.key")
 GENERATE_COMMAND = "make-ssl-cert generate-default-snakeoil --force-overwrite"
+MAX_PATH_CHARACTERS = 255  # A longer word, such as an encoded key, may not even be a valid file name.
+_CREDENTIAL = re.compile(r"/etc/(letsencrypt|ssl|pki)/.*|(?!/(run|tmp|var/run)/).*\.(pem|crt|key|p12|jks)")
 _INCLUDED_SNIPPET = re.compile(r"\binclude\s+\S*(snippets/[^\s;\"']+)")
 # PostgreSQL, Dovecot, vsftpd and Postfix may name a certificate although they do not use TLS.
 _DISABLES_TLS = re.compile(
@@ -23,8 +27,8 @@ _DISABLES_TLS = re.compile(
 )
 
 
-def find_named_credentials(settings: Collection[str]) -> list[str]:
-    """Return those of `GENERATED_CREDENTIALS` that the active settings name, directly or through a link."""
+def find_named_files(settings: Collection[str]) -> list[str]:
+    """Return the paths that the active settings name. A link to a generated credential yields its target."""
     # The link to an enabled site is among the settings, so its file in sites-available is still read.
     files = [
         path
@@ -39,5 +43,13 @@ def find_named_credentials(settings: Collection[str]) -> list[str]:
         if file.parent.name != "snippets" and not any(map(_DISABLES_TLS.search, texts)):
             active.append(file)
     active += [file for file in files if any(map(file.match, included))]
-    named = {str(resolve(path)) for path in find_named_paths(active) if path.is_relative_to(ETC)}
-    return [path for path in GENERATED_CREDENTIALS if path in named]
+    targets = {str(path): str(resolve(path)) for path in find_named_paths(active) if _may_be_needed(path)}
+    return sorted({target if target in GENERATED_CREDENTIALS else path for path, target in targets.items()})
+
+
+def _may_be_needed(path: Path) -> bool:
+    if len(str(path)) > MAX_PATH_CHARACTERS:
+        return False
+    if _CREDENTIAL.fullmatch(str(path)):
+        return True
+    return path.is_relative_to(ETC) and not (is_host_wide(path) or always_differs(path))

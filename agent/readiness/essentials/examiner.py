@@ -24,8 +24,7 @@ from agent.executor.checks.check_runner import own_finding
 from agent.readiness.comparison.needs import USES
 from agent.readiness.comparison.packages import PackageDatabase
 from agent.readiness.comparison.usage import MAX_OBSERVED_FILES
-from agent.readiness.essentials import logins
-from agent.readiness.essentials.credentials import GENERATE_COMMAND
+from agent.readiness.essentials import credentials, logins
 from agent.readiness.essentials.exemptions import Evidence, Outcome, Suspect, find_exemption, is_exempt
 from agent.readiness.essentials.faults import Fault, FileUse, Permissions, name_fault
 from agent.readiness.essentials.need_list import Need, Rule, Source, Subject, list_needs
@@ -157,8 +156,8 @@ class Examiner:
                 step += " (a reboot empties /run)"
             return f"on {self._me}, {step}, with the owner and mode that it has on {owner}"
         step = f"run `scp -p {owner}:{quoted} {quoted}`"
-        if need.source is Source.CREDENTIAL:
-            step = f"install the package ssl-cert and run `{GENERATE_COMMAND}`"
+        if need.path in credentials.GENERATED_CREDENTIALS:
+            step = f"install the package ssl-cert and run `{credentials.GENERATE_COMMAND}`"
         elif need.source is Source.PAM and (fault is not Fault.MISSING or need.path in evidence.packages):
             pass  # A reinstallation would not restore the owner's version of a configuration file.
         elif ours := evidence.packages.get(need.path):

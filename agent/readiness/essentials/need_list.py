@@ -20,8 +20,8 @@ from agent.readiness.comparison.links import find_named_paths
 from agent.readiness.comparison.needs import USES
 from agent.readiness.comparison.scope import Scope, is_distributed, selects
 from agent.readiness.comparison.usage import is_archive
+from agent.readiness.essentials import credentials
 from agent.readiness.essentials.code import CodeTree, is_code
-from agent.readiness.essentials.credentials import find_named_credentials
 from agent.readiness.essentials.observations import Observation, is_byproduct
 from agent.readiness.essentials.units import UnitNeeds
 from agent.readiness.essentials.used_owner import UsedPaths
@@ -46,7 +46,7 @@ class Source(Enum):
     LIBRARY = "the unit has loaded it", CheckId.NEEDED_FILE
     PACKAGE = "the unit's package contains it", CheckId.NEEDED_FILE
     CODE = "it is the application's code", CheckId.NEEDED_FILE
-    CREDENTIAL = "a setting names it", CheckId.NEEDED_FILE
+    NAMED = "a setting names it", CheckId.NEEDED_FILE
     COMPARED = "it is a compared file", CheckId.NEEDED_FILE
     UNIT_DIRECTORY = "the unit's definition names it", CheckId.NEEDED_DIRECTORY
     LOGS = "the unit keeps logs there", CheckId.NEEDED_DIRECTORY
@@ -119,10 +119,16 @@ class Subject:
 
 def list_needs(subject: Subject) -> list[Need]:
     """Return the list. The first entry of a path that has a fault determines the finding. This blocks."""
-    needs = [*_list_code(subject), *_list_settings(subject)]
+    named = [
+        Need(path, Rule.READABLE, Source.NAMED, users=_find_readers(subject, path))
+        for path in credentials.find_named_files(subject.compared)
+    ]
+    generated = [need for need in named if need.path in credentials.GENERATED_CREDENTIALS]
+    needs = [*_list_code(subject), *generated, *_list_settings(subject)]
     if subject.units:
         needs += [*_list_used_files(subject), *_list_directories(subject)]
-    return needs
+    # The other named files come last, because an observation may show that one of them is state.
+    return needs + [need for need in named if need not in generated]
 
 
 def _find_readers(subject: Subject, path: str) -> tuple[str, ...]:
@@ -146,8 +152,6 @@ def _list_code(subject: Subject) -> Iterator[Need]:
 
 
 def _list_settings(subject: Subject) -> Iterator[Need]:
-    for path in find_named_credentials(subject.compared):
-        yield Need(path, Rule.READABLE, Source.CREDENTIAL, users=_find_readers(subject, path))
     environment = {path for unit in subject.units for path in unit.environment_files}
     for path in sorted(subject.compared):
         if not (path in environment or path.startswith(_READ_BY_ROOT) or "/systemd/" in path):
