@@ -163,7 +163,7 @@ class Administrator:
             if not (ready := self._hierarchy.ready()).code:
                 return done
             steps = [step for step in read_remedies(problems(ready), owner, standby) if step not in tried]
-            if not steps:
+            if not steps and f"{standby}  unknown" not in ready.output:  # A busy host may time out.
                 break
             tried.update(steps)
             for step in steps:

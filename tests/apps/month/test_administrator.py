@@ -106,3 +106,15 @@ def test_selection_of_changes_keeps_their_seeded_order_and_numbers():
     month = choose_changes(NGINX, "1", CHANGES)
     assert month != choose_changes(NGINX, "2", CHANGES)
     assert choose_changes(NGINX, "1", [name for name, _ in month[:0:-1]]) == month[1:]
+
+
+def test_check_that_has_timed_out_is_repeated_to_get_its_remedy(tmp_path, monkeypatch):
+    monkeypatch.setattr(administrator, "CACHE_EXPIRY_S", 0)
+    monkeypatch.setattr(administrator, "eventually", lambda condition, *_: condition())
+    report = Report("app", tmp_path / "report.json", print)
+    cluster = FakeCluster(report, Result(1, f"    remedy: run `{COPY}`"), copies=False)
+    results = [Result(1, f"  {STANDBY}  unknown\n    the readiness check did not finish")]
+    ready = cluster.ready
+    monkeypatch.setattr(cluster, "ready", lambda: results.pop() if results else ready())
+    administrator.Administrator(cluster, SUBJECT, "", follows=False).run([("edit", 2)])
+    assert [outcome.verdict for outcome in report.outcomes] == ["reported"]
