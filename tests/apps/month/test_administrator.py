@@ -110,7 +110,7 @@ def test_selection_of_changes_keeps_their_seeded_order_and_numbers():
 
 def test_check_that_has_timed_out_is_repeated_to_get_its_remedy(tmp_path, monkeypatch):
     monkeypatch.setattr(administrator, "CACHE_EXPIRY_S", 0)
-    monkeypatch.setattr(administrator, "eventually", lambda condition, *_: condition())
+    monkeypatch.setattr(administrator, "eventually", lambda condition, *_: condition() or condition())
     report = Report("app", tmp_path / "report.json", print)
     cluster = FakeCluster(report, Result(1, f"    remedy: run `{COPY}`"), copies=False)
     results = [Result(1, f"  {STANDBY}  unknown\n    the readiness check did not finish")]
