@@ -27,7 +27,7 @@ HIDDEN = "(hidden from guests)"
 FREE_TEXT = frozenset(
     {"why", "why_not", "why_unknown", "text", "progress", "trouble", "troubles", "problem", "remedy"}
     | {"shortfalls", "unproved", "warnings", "remarks", "rolling", "returned", "question", "error"}
-    | {"changed_files", "aws_setup_command", "evidence", "files", "restore_command", OUTPUT}
+    | {"changed_files", "aws_setup_command", "evidence", "lines", "files", "restore_command", OUTPUT}
 )
 _JOURNAL_TEXT = FREE_TEXT | {"detail", "failed_why", "unknown_why", "remove_error"}
 # The URL in the command of a guided operation may contain a token.
