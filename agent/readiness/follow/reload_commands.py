@@ -45,8 +45,11 @@ def tests_settings(commands: Sequence[Command], own_programs: Collection[str]) -
         program, *arguments = (word.strip("\"'") for word in words)
         name = program.rpartition("/")[2]
         line = " ".join([name, *arguments])
-        is_test = _NAMED_TEST.search(line) or (name in own_programs and _TEST_OPTION.search(line))
-        is_test = is_test or _asks_own_program([name, *arguments], own_programs)
+        is_test = (
+            _NAMED_TEST.search(line)
+            or (name in own_programs and _TEST_OPTION.search(line))
+            or _asks_own_program([name, *arguments], own_programs)
+        )
         return FAILS if is_test and name not in _PRINTERS and not _PASSED_LIST.search(line) else ANY
 
     def stops_at_test(script: str) -> bool:
