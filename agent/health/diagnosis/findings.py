@@ -39,6 +39,8 @@ NO_SPACE = re.compile(
     r"(?i)no space left|disk (?:is )?full|\bENOSPC\b|\b(?:errno|errcode|(?:got|os|system) error):? 28\b"
     r"|空き領域がありません"
 )
+# The kernel gives that error for a lack of semaphores or of inotify watches too.
+_ABOUT_FILE = re.compile(r"(?i)writ|disk|\w/\w|書き込")
 READ_ONLY = re.compile(
     r"(?i)read-only file ?system|\bEROFS\b|\b(?:errno|errcode|error number):? 30\b"
     r"|読み込み専用ファイルシステム"
@@ -236,6 +238,7 @@ def _list_filesystem_facts(findings: Findings, errors: str) -> Iterator[tuple[Ob
     filesystems = sorted(findings.filesystems, key=_rank_filesystem)
     named = {item.path for item in filesystems if item.is_named and _find_shortage(item, is_reported=True)}
     has_named = any(item.is_named for item in filesystems)
+    no_space_errors = list(filter(NO_SPACE.search, errors.splitlines()))
     for filesystem in filesystems:
         values: _Values = {"path": filesystem.path}
         is_used = filesystem.is_named or filesystem.is_dependency
@@ -248,12 +251,10 @@ def _list_filesystem_facts(findings: Findings, errors: str) -> Iterator[tuple[Ob
             shortage := _find_shortage(filesystem, is_reported=is_reported and is_used)
         ):
             # A link may lead from a named file to this filesystem, but only a full one is blamed for that.
-            is_likely = not has_named or bool(_find_shortage(filesystem, is_reported=False))
-            is_meant = filesystem.path in named if named else is_likely
-            yield (
-                Observation(id=shortage, values=values),
-                filesystem.is_own or (is_meant and bool(NO_SPACE.search(errors))),
-            )
+            is_full = bool(_find_shortage(filesystem, is_reported=False))
+            is_meant = filesystem.path in named if named else is_full or not has_named
+            is_agreed = any(is_full or filesystem.is_named or _ABOUT_FILE.search(e) for e in no_space_errors)
+            yield Observation(id=shortage, values=values), filesystem.is_own or (is_meant and is_agreed)
 
 
 def _list_hidden_facts(findings: Findings, evidence: Evidence) -> Iterator[tuple[Observation, bool]]:
