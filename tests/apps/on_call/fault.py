@@ -20,3 +20,5 @@ class Fault:
     repair: tuple[Action, ...]
     seen_from: str = OWNER  # The node on which the operator signs in.
     is_verifiable: bool = False  # The agent can observe the cause itself, without the application's output.
+    # Without a recovery the page leaves at once, and only the standby's failed start shows the cause.
+    is_known_after_page: bool = False

@@ -105,18 +105,26 @@ def find_advice(status: str, healthy_status: str) -> Advice | None:
     return Advice(match["command"].removeprefix("sudo ").strip(), match["node"] or "") if match else None
 
 
-def judge(texts: Texts, patterns: Sequence[str], cure: Cure, *, is_verifiable: bool = False) -> Verdict:
+def judge(
+    texts: Texts,
+    patterns: Sequence[str],
+    cure: Cure,
+    *,
+    is_verifiable: bool = False,
+    is_known_after_page: bool = False,
+) -> Verdict:
     """Apply the rules to the texts about one fault. As with `wc`, a word is anything between spaces.
 
     A cause that the agent can verify must be in the first line, the headline and every page. Any other must
-    be on the first screen, and in the page of a trusted destination.
+    be on the first screen, and in the page of a trusted destination unless it is known only afterwards.
     """
     status = texts.status.partition("\n")[0] if is_verifiable else cut_to_screen(texts.status)
     console = texts.headline if is_verifiable else f"{texts.headline}\n{texts.evidence}"
     pages = (texts.page, texts.trusted_page) if is_verifiable else (texts.trusted_page,)
     return Verdict(
         status_names_cause=names_cause(status, patterns),
-        page_names_cause=bool(texts.page) and all(names_cause(page, patterns) for page in pages),
+        page_names_cause=bool(texts.page)
+        and (is_known_after_page or all(names_cause(page, patterns) for page in pages)),
         console_names_cause=names_cause(console, patterns),
         status_words=len(texts.status.split()),
         page_words=len(_LINK.sub("", texts.page).split()),

@@ -62,7 +62,11 @@ class Run:
             texts = self._read_texts(cluster, fault, directory)
             advice = find_advice(texts.status, healthy_status)
             verdict = judge(
-                texts, fault.patterns, _cure(cluster, fault, advice), is_verifiable=fault.is_verifiable
+                texts,
+                fault.patterns,
+                _cure(cluster, fault, advice),
+                is_verifiable=fault.is_verifiable,
+                is_known_after_page=fault.is_known_after_page,
             )
             record = {"cause": fault.cause, "advice": advice and asdict(advice), **asdict(verdict)}
             (directory / "verdict.json").write_text(json.dumps(record, indent=1))
