@@ -115,7 +115,7 @@ def test_text_stays_text_and_stale_draft_is_refused(cluster, browser):
     late.wait_for(english("page.draft-outdated"))
     late_user.open("review")
     with late.page.expect_response("**/config/apply") as response:
-        late_user.confirm("apply")
+        late_user.press(late_user.text("apply"))
     assert response.value.status == 409
     late.page.close()
     assert window.errors == []
@@ -277,7 +277,10 @@ def test_form_neither_changes_other_values_nor_hides_an_error(cluster, browser):
     user.confirm()
     user.open("review")
     with page.expect_request("**/v1/config/apply") as request:
-        user.confirm("apply")
+        user.press(user.text("apply"))
+    page.locator("dialog .error", has_text=user.text("unanswered")).wait_for()
+    user.press(user.text("keep-editing"))
+    page.wait_for_selector("dialog", state="detached")
     sent = request.value.post_data_json
     web = tomllib.loads(sent["text"])["hierarchy"]["app"]["resource"]["web"]
     found = {"base": sent["instead_of"], "command": web["health-check"]["command"]}

@@ -1,7 +1,7 @@
 // The Configuration screen. Its forms edit a draft of the configuration's text, which is then previewed and applied as a whole.
 // The agent describes each form, makes each edit and validates it. The draft may hold secrets, so it is never stored.
 import { html, useEffect, useRef, useState } from "./vendor/htm-preact-3.1.1.js";
-import { ChangePlan, applyAndFollow, fetchReport, isApplicable, planChange, withOverride } from "./configuration.js";
+import { ChangePlan, fetchReport, isApplicable, planChange, sendChange, withOverride } from "./configuration.js";
 import { Dialog, noBreak, withCode } from "./dialog.js";
 import { Form } from "./form.js";
 import { CommandResult } from "./overview.js";
@@ -18,7 +18,7 @@ async function loadDraft(model, { keepEdits = false } = {}) {
   const base = await fetchReport(model, "/v1/config");
   const draft = base.error ? base : await fetchReport(model, "/v1/config/edit", { text: base.text });
   const current = model.draft;
-  const isKept = keepEdits && current?.base && current.text !== base.text && (hasDraft(model) || model.dialog);
+  const isKept = keepEdits && hasDraft(model) && current.text !== base.text;
   if (!isKept) model.set({ draft: draft.error ? draft : { ...draft, base } });
   else if (!base.error) model.set({ draft: { ...current, isOutdated: base.text !== current.base.text } });
 }
@@ -75,12 +75,13 @@ function TableForm({ model, heading, lead, request, source, described, only }) {
     if (chosenKit.current === kit) setFields(response.error ? described : response);
   };
   const submit = async (values, option = {}) => {
+    const { dialog } = model;
     const draft = await fetchReport(model, withOverride("/v1/config/edit", option.takesAddress), { ...body, values, wait_for: option.waitFor });
+    if (model.dialog !== dialog) return null; // The user has cancelled the form.
     if (draft.error) return draft;
     if (Object.keys(draft.errors).length) return describeRejection(draft, fields, values, only, option);
     if (draft.joined) model.showResult(t("join-done", { absorbed: draft.absorbed, name: draft.joined }));
     model.set({ draft: { ...draft, base: source.base, isOutdated: model.draft.isOutdated || model.draft.base?.text !== source.base.text } });
-    if (request.delete) setTimeout(() => document.getElementById("draft").focus()); // The button that opened the dialog is gone.
     return null;
   };
   const shown = fields.filter(({ key }) => !only || key === only).map((field) => ({
@@ -132,7 +133,12 @@ function Review({ model }) {
   const [plan, setPlan] = useState(null);
   const [takesAddress, setTakesAddress] = useState(false);
   useEffect(() => { planChange(model, text).then(setPlan); }, []);
-  const submit = () => applyAndFollow(model, { text, instead_of: base.text_digest }, takesAddress).then(() => loadDraft(model, { keepEdits: true }));
+  const submit = async () => {
+    const report = await sendChange(model, withOverride("/v1/config/apply", takesAddress), { text, instead_of: base.text_digest });
+    await loadDraft(model, { keepEdits: true });
+    if (report?.accepted) setTimeout(() => document.getElementById("draft")?.focus()); // A pending change disables the button later.
+    return report;
+  };
   return html`<${Dialog} model=${model} heading=${t("review")} confirm=${{ text: t("apply"), submit, disabled: !isApplicable(plan, takesAddress) }} cancelLabel=${t("keep-editing")}>
     <${ChangePlan} plan=${plan} advice=${t("draft-kept")} takesAddress=${takesAddress} setTakesAddress=${setTakesAddress} /><h3>${t("changed-lines")}</h3>
     <pre class="diff" tabindex="0" role="region" aria-label=${t("changed-lines")} lang="en">${diff.map((line) => html`<${{ "+": "ins", "-": "del" }[line[0]] ?? "span"}>${line.startsWith("@@") ? "⋯" : line}${"\n"}<//>`)}</pre><//>`;
@@ -142,7 +148,6 @@ function Review({ model }) {
 async function discardDraft(model) {
   model.set({ draft: null });
   await loadDraft(model);
-  setTimeout(() => document.getElementById("draft")?.focus());
 }
 
 const Discard = ({ model }) => html`<${Dialog} model=${model} heading=${t("discard-edits")} confirm=${{ text: t("discard"), submit: () => discardDraft(model) }} cancelLabel=${t("keep-editing")} />`;

@@ -21,9 +21,9 @@ const POLL_INTERVAL_MS = 1000;
 
 export const withOverride = (target, takesAddress) => (takesAddress ? `${target}?allow=take-address` : target);
 
-/** Apply a configuration, and keep showing its state while it is pending. The change may restart the agent. */
-export async function applyAndFollow(model, body, takesAddress) {
-  let report = await model.sendCommand(withOverride("/v1/config/apply", takesAddress), body, { timeoutMs: APPLY_TIMEOUT_MS });
+/** Keep showing the state of a change while it is pending. The change may restart the agent. */
+async function followChange(model, first) {
+  let report = first;
   const deadline = Date.now() + (report?.timeout_ms ?? 0);
   while (report?.outcome === "pending" && report.timeout_ms && Date.now() < deadline) {
     await new Promise((resolve) => { setTimeout(resolve, POLL_INTERVAL_MS); });
@@ -31,6 +31,13 @@ export async function applyAndFollow(model, body, takesAddress) {
     if (latest.outcome) report = latest;
     model.showResult(report.text);
   }
+}
+
+/** Send a change of the configuration, and resolve to the first response. A pending change is followed in the background. */
+export async function sendChange(model, target, body) {
+  const report = await model.sendCommand(target, body, { timeoutMs: APPLY_TIMEOUT_MS });
+  followChange(model, report);
+  return report;
 }
 
 export const planChange = (model, text) => fetchPlan(model, "/v1/config/plan", { text }, APPLY_TIMEOUT_MS);
@@ -76,7 +83,7 @@ export function Configuration({ model }) {
   const requestPreview = async () => { setTakesAddress(false); setPreview({ text }); setPreview({ text, plan: await planChange(model, text) }); };
   const isPreviewed = preview?.text === text;
   const plan = isPreviewed && preview.plan;
-  return html`<${Dialog} model=${model} heading=${t("configure")} confirm=${{ text: t("apply"), submit: () => applyAndFollow(model, body, takesAddress), disabled: !isApplicable(plan, takesAddress) }} cancelLabel=${t("close")} hasEdits=${active?.digest && text !== active.text}>
+  return html`<${Dialog} model=${model} heading=${t("configure")} confirm=${{ text: t("apply"), submit: () => sendChange(model, withOverride("/v1/config/apply", takesAddress), body), disabled: !isApplicable(plan, takesAddress) }} cancelLabel=${t("close")} hasEdits=${active?.digest && text !== active.text}>
     ${active?.digest ? html`<label>${t("configure-how")}<textarea rows="16" spellcheck="false" lang="en" value=${text} onInput=${(event) => setText(event.currentTarget.value)}></textarea></label>
       <p><button type="button" class="btn" disabled=${text === active.text} onClick=${requestPreview}>${t("look-first")}</button></p>` : html`<p class="lead" lang="en">${active?.error ?? t("asking")}</p>`}
     ${isPreviewed && html`<${ChangePlan} plan=${plan} takesAddress=${takesAddress} setTakesAddress=${setTakesAddress} />`}<//>`;

@@ -16,7 +16,7 @@ function StartMaintenance({ model, name, isNode }) {
   // Without the equals sign, a reason that starts with a hyphen would be parsed as an option.
   const command = sh`kage maintenance on ${name} --for ${hours}h` + (move ? " --move" : "") + (why && (why.startsWith("-") ? sh` --why=${why}` : sh` --why ${why}`));
   const submit = () => model.sendCommand("/v1/maintenance", { name, for_ms: hours * 3600000, why, move });
-  return html`<${Dialog} model=${model} heading=${t("maintain-it", { name })} confirm=${{ text: t("maintain"), submit }} cancelLabel=${t("go-on")}>
+  return html`<${Dialog} model=${model} heading=${t("maintain-it", { name })} hasEdits=${why !== ""} confirm=${{ text: t("maintain"), submit }} cancelLabel=${t("go-on")}>
     <p class="lead">${t(move ? "maintain-move-means" : isNode ? "maintain-node-means" : "maintain-means", { name })}</p>
     ${isNode && model.isAdmin && html`<label class="toggle"><input type="checkbox" checked=${move} onChange=${() => setMove(!move)} />${t("maintain-move")}</label>`}
     <label>${t("maintain-for")}<select value=${hours} onChange=${(event) => setHours(Number(event.currentTarget.value))}>${HOURS.map((n) => html`<option key=${n} value=${n}>${t("hours", { n })}</option>`)}</select></label>
