@@ -71,7 +71,7 @@ class BystanderSearch:
         found = set[Bystander]()
         try:
             async with asyncio.timeout(SEARCH_TIMEOUT_S):
-                for kit in reversed(members):  # The bind mounts come last, and have most of the users.
+                for kit in {type(kit): kit for kit in members}.values():
                     if isinstance(kit, TerminatesBystanders):
                         found.update(await kit.find_bystanders(StopScope(members)))
         except (KitError, OSError, ValueError) as error:

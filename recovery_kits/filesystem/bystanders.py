@@ -7,13 +7,15 @@ process that has only mapped a file.
 from __future__ import annotations
 
 import os
+from collections import defaultdict
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 
 from agent.system.processes import procfs
 from recovery_kits.filesystem.applications import with_relatives
-from recovery_kits.filesystem.holders import has_open_files, identify
-from recovery_kits.filesystem.mounts import Mount, read_mounts
+from recovery_kits.filesystem.holders import identify
+from recovery_kits.filesystem.mounts import Mount
+from recovery_kits.filesystem.users import UserSearch
 from recovery_kits.sdk.bystanders import Bystander
 
 
@@ -26,12 +28,17 @@ def find_bystanders(
     """
     # The agent's descendants include the probes that write to the filesystem.
     own = with_relatives({*application_pids, os.getpid()})
-    others = [pid for pid in procfs.list_pids() if pid != 1 and pid not in own]
+    search = UserSearch(mounts)
+    users_by_id = defaultdict[str, list[int]](list)
+    for pid in procfs.list_pids():
+        if pid != 1 and pid not in own and (used := search.list_used(pid)) and not _is_member(pid, units):
+            for mount in used:
+                users_by_id[mount.id].append(pid)
     found = set[Bystander]()
     for mount in mounts:
-        users = [pid for pid in others if has_open_files(pid, mount) and not _is_member(pid, units)]
+        users = users_by_id[mount.id]
         # The kit signals all users of a busy mount, and none if the first unmount succeeds.
-        if any(_blocks_unmount(pid, mount) for pid in users):
+        if any(_blocks_unmount(search, pid, mount) for pid in users):
             for pid in users:
                 with suppress(OSError, ValueError):  # The process has exited.
                     found.add(identify(pid))
@@ -45,14 +52,10 @@ def _is_member(pid: int, units: Collection[str]) -> bool:
         return True  # The process has exited.
 
 
-def _blocks_unmount(pid: int, mount: Mount) -> bool:
+def _blocks_unmount(search: UserSearch, pid: int, mount: Mount) -> bool:
     """Return whether a process uses `mount` itself or a copy to which its unmount propagates."""
     try:
-        copies = read_mounts(str(pid))
+        copies = search.list_copies(pid, mount)
     except OSError:
         return False  # The process has exited.
-    return any(
-        copy.id == mount.id or (mount.shared and (copy.shared or copy.master))
-        for copy in copies
-        if (copy.device_number, copy.root) == (mount.device_number, mount.root)
-    )
+    return any(copy.id == mount.id or (mount.shared and (copy.shared or copy.master)) for copy in copies)

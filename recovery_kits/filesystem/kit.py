@@ -249,13 +249,18 @@ class FilesystemKit(
         return await find_obstacles(mount, scope, is_block_device=self.parameters.is_block_device)
 
     async def find_bystanders(self, scope: StopScope) -> list[Bystander]:
-        """Return the processes outside the applications that keep the filesystem or a nested mount busy."""
-        mounts = (await self._require_state("validate")).inside
+        """Return the processes outside the applications that keep a filesystem of `scope` busy."""
+        kits = dict.fromkeys([self, *(kit for kit in scope.members if isinstance(kit, FilesystemKit))])
+        mounts = [mount for kit in kits for mount in await kit._list_mounts()]  # noqa: SLF001
         pids = {pid for kit in scope.members for pid in kit.processes()}
         units = {
             unit for kit in scope.members if isinstance(kit, LeavesTraces) for unit in kit.traces().units
         }
         return await SEARCH_THREADS.run(lambda: find_bystanders(mounts, pids, units)) if mounts else []
+
+    async def _list_mounts(self) -> list[Mount]:
+        """Return the mounts that `remove` would unmount now, at and below the mount point."""
+        return (await self._require_state("validate")).inside
 
     async def relies_on(self) -> list[Same]:
         """Return the users and groups that own the mount point and its direct entries.

@@ -5,10 +5,13 @@ Source: proc_pid_mountinfo(5).
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
 
 from agent.system.processes import procfs
+
+_CACHED_MOUNTS = 4_096
 
 
 @dataclass(frozen=True)
@@ -39,15 +42,25 @@ class Mount:
         """Return whether `path` is this mount's mount point or lies below it."""
         return is_below(path, self.mount_point)
 
+    def rebase(self, root: str) -> Mount:
+        """Return a mount from the table of a process in the chroot `root`, as it is seen from outside."""
+        return replace(self, mount_point=root + self.mount_point.rstrip("/"))
+
 
 def is_below(path: str, folder: str) -> bool:
     """Return whether `path` equals `folder` or lies below it. Both must be absolute and normalized."""
     return path == folder or path.startswith(folder.rstrip("/") + "/")
 
 
-def read_mounts(process: str = "self") -> list[Mount]:
-    """Return the mounts that are visible to a process. Raises OSError if the process has exited."""
-    return list(map(_parse, procfs.read_lines(process, "mountinfo")))
+def read_mounts(process: str = "self", devices: Collection[str] | None = None) -> list[Mount]:
+    """Return the mounts that are visible to a process, or only those with the device numbers `devices`.
+
+    Raises OSError if the process has exited.
+    """
+    lines = procfs.read_lines(process, "mountinfo")
+    if devices is not None:
+        lines = [line for line in lines if line.split(" ", 3)[2] in devices]
+    return list(map(_parse_own if process == "self" else _parse, lines))
 
 
 def top_mount(mounts: Iterable[Mount], mount_point: str) -> Mount | None:
@@ -81,3 +94,7 @@ def _parse(line: str) -> Mount:
         has_context=",context=" in rest[-1],
         is_aborted="emergency_ro" in rest[-1].split(","),
     )
+
+
+# Each check of a filesystem reads this namespace's table on the event loop, and its lines rarely change.
+_parse_own = lru_cache(_CACHED_MOUNTS)(_parse)

@@ -10,17 +10,18 @@ Invariants:
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, replace
+from functools import cache
 from pathlib import Path
 
 from agent.system.processes import procfs
 from recovery_kits.contract import Finding, ProvidesStorage
 from recovery_kits.filesystem.applications import may_release_more, with_relatives
 from recovery_kits.filesystem.device import Device
-from recovery_kits.filesystem.holders import has_open_files
 from recovery_kits.filesystem.mounts import Mount, deepest_first, is_below, read_mounts
-from recovery_kits.filesystem.namespaces import Namespace, Propagation, other_namespaces
+from recovery_kits.filesystem.namespaces import Propagation, other_namespaces
+from recovery_kits.filesystem.users import UserSearch
 from recovery_kits.linux.obstacles import SEARCH_THREADS, StopScope
 
 SWAPS, BLOCK_DEVICES = Path("/proc/swaps"), Path("/sys/block")
@@ -90,22 +91,22 @@ class _Stop:
             if mount.device_number == self.mount.device_number and not propagation.removes(mount)
         }
         own = with_relatives(application_pids) if holders else set()
-        for namespace, mount in holders.values():
-            if own.isdisjoint(namespace.pids):
-                yield Finding(
-                    namespace.describe(mount),
-                    "stop that process, or its container or unit",
-                    certain=not self._may_be_killed(namespace, namespaces, own),
-                )
-
-    def _may_be_killed(self, holder: Namespace, namespaces: Sequence[Namespace], own: set[int]) -> bool:
-        """Return whether the kit will signal a holder, as it does all users if the local mount is busy."""
-        if not any(has_open_files(pid, self.mount) for pid in holder.pids):
-            return False
+        foreign_holders = [holder for holder in holders.values() if own.isdisjoint(holder[0].pids)]
+        if not foreign_holders:
+            return
+        search = UserSearch([self.mount])
         local = set(procfs.list_pids()).difference(
             own, [os.getpid()], *(namespace.pids for namespace in namespaces)
         )
-        return any(has_open_files(pid, self.mount) for pid in local)
+        is_busy = cache(lambda: any(map(search.list_used, local)))
+        for namespace, mount in foreign_holders:
+            # The kit signals all users if the local mount is busy.
+            may_be_killed = any(map(search.list_used, namespace.pids)) and is_busy()
+            yield Finding(
+                namespace.describe(mount),
+                "stop that process, or its container or unit",
+                certain=not may_be_killed,
+            )
 
     def loop_devices(self) -> Iterator[Finding]:
         """Yield the loop devices on the filesystem's files, except those that an unmount detaches."""

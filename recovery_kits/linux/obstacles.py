@@ -42,7 +42,10 @@ class TerminatesBystanders(ABC):
 
     @abstractmethod
     async def find_bystanders(self, scope: StopScope) -> list[Bystander]:
-        """Return the processes that `remove` would terminate now, without any side effect."""
+        """Return the processes that `remove` would terminate now, without any side effect.
+
+        The result covers all members of `scope` that have this kit's class, so that they share one search.
+        """
 
 
 async def unusable_stop_programs(*programs: Path) -> list[Finding]:

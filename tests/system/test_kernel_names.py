@@ -21,7 +21,7 @@ from agent.readiness.follow.loads import executable_of
 from agent.system import addresses
 from agent.system.processes import procfs
 from recovery_kits.databases.listeners import unix_listeners
-from recovery_kits.filesystem import holders, obstacles
+from recovery_kits.filesystem import obstacles, users
 from recovery_kits.filesystem.mounts import Mount
 from recovery_kits.filesystem.namespaces import Namespace
 from recovery_kits.haproxy import proxy
@@ -125,9 +125,9 @@ def test_file_beside_a_mount_point_does_not_make_a_holder(
 ) -> None:
     (tmp_path / "data").mkdir()
     mount = make_mount(tmp_path / "data", root)
-    monkeypatch.setattr(holders, "read_mounts", lambda _: [mount])
+    monkeypatch.setattr(users, "read_mounts", lambda *_: [mount])
     with (tmp_path / opened).open("w"):
-        assert holders.has_open_files(os.getpid(), mount) == is_holder
+        assert bool(users.UserSearch([mount]).list_used(os.getpid())) == is_holder
 
 
 def test_socket_is_found_by_a_path_with_a_line_break(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

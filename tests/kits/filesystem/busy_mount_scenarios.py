@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import os
+import sys
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from unittest.mock import Mock, patch
 
 import psutil
 
-from recovery_kits.filesystem import bystanders
+from agent.system.processes import procfs
+from recovery_kits.filesystem import bystanders, users
 from recovery_kits.linux.obstacles import StopScope
 from recovery_kits.sdk.bystanders import Bystander
 from tests.kits.filesystem.sandbox import (
@@ -81,6 +84,59 @@ async def predicted_bystanders_are_those_that_the_stop_terminates(place: MountSa
             await kit.remove()
         reported = [item for call in stops.report_terminated.call_args_list for item in call.args[1]]
         assert reported == expected, script
+
+
+@scenario
+async def holder_is_found_in_any_view_with_one_table_read_for_each(place: MountSandbox) -> None:
+    sh("mount", "--make-rshared", "/")
+    (alias := place.folder / "alias").mkdir()
+    kit = place.tmpfs(holders_grace_ms=LONG_GRACE_MS)
+    await kit.restore()
+    (place.mount_point / "jail").mkdir()
+    stay = "sh -c 'echo; exec sleep 600'"
+    unshare = "exec unshare --mount --propagation slave"
+    chroot = "import os, sys, time; os.chroot(sys.argv[1]); print(flush=True); time.sleep(600)"
+    jail = f"{sys.executable} -Sc '{chroot}'"
+    scripts = (
+        f"exec {stay}",
+        f"{unshare} {stay}",
+        f'{unshare} sh -c "mount --bind . {alias}; cd {alias}; exec {stay}"',
+        f"exec {jail} jail",
+        f"exec {jail} {place.folder}",
+        f"{unshare} {jail} {place.folder}",
+    )
+    with ExitStack() as stack:
+        processes = [stack.enter_context(place.holder(script)) for script in scripts]
+        others = [stack.enter_context(place.holder(f"cd /; exec {stay}")) for _ in range(5)]
+        # In this namespace, the first process uses nothing, and the second one is a holder.
+        others.append(stack.enter_context(place.holder(f"cd /; {unshare} {stay}")))
+        enter = f"exec nsenter --mount --target {others[-1].pid}"
+        processes.append(stack.enter_context(place.holder(f'{enter} sh -c "cd $PWD; exec {stay}"')))
+        pids = [process.pid for process in (*others, *processes)]
+        with (
+            patch.object(bystanders, "with_relatives", set),
+            patch.object(procfs, "list_pids", return_value=pids) as scans,
+            patch.object(users, "read_mounts", wraps=users.read_mounts) as reads,
+        ):
+            found = await kit.find_bystanders(StopScope())
+        assert {bystander.pid for bystander in found} == {process.pid for process in processes}
+        assert (scans.call_count, reads.call_count) == (1, 5)
+        await kit.remove()
+        assert [process.wait(10) for process in processes] == [-15] * len(processes)
+        assert [process.poll() for process in others] == [None] * len(others)
+
+
+@scenario
+async def filesystems_of_a_hierarchy_share_one_search(place: MountSandbox) -> None:
+    (place.folder / "second").mkdir()
+    second = MountSandbox(place.folder / "second")
+    kits = [place.tmpfs(), second.tmpfs()]
+    for kit in kits:
+        await kit.restore()
+    with second.holder("echo; exec sleep 600") as process, patch.object(bystanders, "with_relatives", set):
+        assert [found.pid for found in await kits[0].find_bystanders(StopScope(kits))] == [process.pid]
+    for kit in kits:
+        await kit.remove()
 
 
 @scenario

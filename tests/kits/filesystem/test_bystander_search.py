@@ -1,5 +1,8 @@
 """Tests which users of a filesystem count as bystanders of its unmount."""
 
+import subprocess
+import sys
+
 from recovery_kits.filesystem import bystanders
 from recovery_kits.filesystem.mounts import Mount
 
@@ -9,8 +12,14 @@ def test_process_of_a_unit_that_has_restarted_since_its_check_is_no_bystander(mo
     monkeypatch.setattr(bystanders, "with_relatives", set)
     monkeypatch.setattr(bystanders.procfs, "list_pids", lambda: list(units))
     monkeypatch.setattr(bystanders.procfs, "is_in_units", lambda pid, names: units[pid] in names)
-    monkeypatch.setattr(bystanders, "has_open_files", lambda *_: True)
+    monkeypatch.setattr(bystanders.UserSearch, "list_used", lambda *_: [mount])
     monkeypatch.setattr(bystanders, "_blocks_unmount", lambda *_: True)
     monkeypatch.setattr(bystanders, "identify", units.get)
     mount = Mount("8:0", "/", "/srv", read_only=False, type="xfs", source="/dev/sda")
     assert bystanders.find_bystanders([mount], [9], {"web.service"}) == ["backup.service"]
+
+
+def test_helper_program_starts_without_the_kit():
+    script = "import sys, recovery_kits.filesystem.holders; print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-c", script], text=True).split()
+    assert {"asyncio", "msgspec", "psutil", "recovery_kits.contract"}.isdisjoint(modules)
