@@ -15,11 +15,8 @@ import asyncio
 import logging
 import os
 from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
-
-import psutil
 
 from agent.core.effects import Kind
 from agent.core.ids import HierarchyId, Tag
@@ -136,17 +133,8 @@ def _follow(stall: _Stall | None, queue: AcceptQueue, now_s: float) -> _Stall:
 
 def _find_holders(roots: Collection[int], inodes: Collection[str]) -> list[procfs.Stat]:
     """Return those of the processes `roots` and their descendants that have one of the sockets. Blocks."""
-    pids = set[int]()
-    for root in sorted(roots):
-        with suppress(psutil.Error):
-            if root not in pids:
-                pids |= {root, *(child.pid for child in psutil.Process(root).children(recursive=True))}
-    holders = list[procfs.Stat]()
-    for pid in pids:
-        with suppress(*procfs.EXITED):
-            if not socket_inodes([pid]).isdisjoint(inodes):
-                holders.append(procfs.read_stat(pid))
-    return holders
+    trees = procfs.read_trees(roots)
+    return [stat for pid, stat in trees.items() if not socket_inodes([pid]).isdisjoint(inodes)]
 
 
 def _may_be_loading(holders: Collection[procfs.Stat]) -> bool:

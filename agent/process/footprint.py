@@ -19,9 +19,11 @@ from pathlib import Path, PurePath
 import msgspec
 import psutil
 
+from agent.system.processes import procfs
 from recovery_kits.linux.sockets import listeners_by_inode, socket_inodes
 
 MAX_ITEMS = 32
+_CUT_NAME_LENGTH = 15  # psutil completes such a name from the command line.
 _EPHEMERAL_PORTS = Path("/proc/sys/net/ipv4/ip_local_port_range")
 # Unrelated applications share these programs, so only their operands identify an application.
 _LAUNCHER = re.compile(
@@ -67,7 +69,21 @@ def is_present(footprint: Footprint, ignored_pids: Collection[int] = ()) -> bool
     if footprint.ports:
         inodes = {inode for inode, port in listeners_by_inode().items() if port in footprint.ports}
         return bool(inodes and inodes - socket_inodes(ignored_pids))
-    return any(_identify(pid) in footprint.programs for pid in psutil.pids() if pid not in ignored_pids)
+    return any(
+        _may_match(pid, footprint) and _identify(pid) in footprint.programs
+        for pid in procfs.list_pids()
+        if pid not in ignored_pids
+    )
+
+
+def _may_match(pid: int, footprint: Footprint) -> bool:
+    """Return False if the name of a process rules out the footprint, which is much cheaper to determine."""
+    try:
+        name = procfs.read_name(pid)
+    except OSError:
+        return False
+    is_exact = name.isascii() and len(name) < _CUT_NAME_LENGTH and not _LAUNCHER.fullmatch(name)
+    return not is_exact or _digest([name]) in footprint.programs
 
 
 def _identify(pid: int) -> str | None:
@@ -82,4 +98,8 @@ def _identify(pid: int) -> str | None:
                 words += [PurePath(word).name for word in process.cmdline()[1:] if not word.startswith("-")]
     except psutil.Error:
         return None
+    return _digest(words)
+
+
+def _digest(words: Collection[str]) -> str:
     return hashlib.sha256(os.fsencode("\0".join(words))).hexdigest()[:8]

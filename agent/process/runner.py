@@ -34,6 +34,7 @@ from agent.process.app_cgroup import AppCgroupMover
 from agent.process.launcher import EXEC_FAILURE_PREFIX, Launcher
 from agent.process.output import Log, Output
 from agent.process.spool import Spool
+from agent.system.processes import procfs
 from agent.system.processes.child import ENVIRONMENT, Child, run_shielded
 from agent.system.threads import ThreadPool
 from recovery_kits.contract import CommandFailed
@@ -183,12 +184,17 @@ def _find_process_tree(leader: int) -> set[psutil.Process]:
     """Return the members of the process group `leader` and their descendants, including those in other
     groups.
     """
-    processes = set()
-    for pid in psutil.pids():
-        with suppress(ProcessLookupError, psutil.NoSuchProcess):
+    members = list[int]()
+    for pid in procfs.list_pids():
+        with suppress(ProcessLookupError):
             if os.getpgid(pid) == leader:
-                member = psutil.Process(pid)
-                processes |= {member, *member.children(recursive=True)}
+                members.append(pid)
+    processes = set[psutil.Process]()
+    for pid, stat in procfs.read_trees(members).items():
+        with suppress(*procfs.EXITED, psutil.NoSuchProcess):
+            process = psutil.Process(pid)
+            if procfs.read_stat(pid).start_ticks == stat.start_ticks:  # Otherwise, the PID has been reused.
+                processes.add(process)
     return processes
 
 

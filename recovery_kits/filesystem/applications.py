@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-from collections import defaultdict
 from collections.abc import Collection
 from contextlib import suppress
 from typing import Any
@@ -31,17 +30,12 @@ _MAX_SCRIPT_BYTES = 1 << 20
 
 def with_relatives(pids: Collection[int]) -> set[int]:
     """Return the living `pids`, the other members of their control groups, and all their descendants."""
-    groups, children = dict[int, tuple[str, ...]](), defaultdict[int, list[int]](list)
+    groups = dict[int, tuple[str, ...]]()
     for pid in procfs.list_pids():
         with suppress(OSError):  # The process has exited.
-            parent_pid = procfs.read_stat(pid).parent_pid
             groups[pid] = tuple(procfs.read_cgroups(pid).values())
-            children[parent_pid].append(pid)
     shared = {groups.get(pid) for pid in pids} - {groups.get(os.getpid()), groups.get(1)}
-    found = [pid for pid, group in groups.items() if pid in pids or group in shared]
-    for pid in found:  # The list grows during the iteration.
-        found.extend(children.pop(pid, ()))
-    return set(found)
+    return set(procfs.read_trees([pid for pid, group in groups.items() if pid in pids or group in shared]))
 
 
 async def may_release_more(kit: Kit[Any]) -> bool:

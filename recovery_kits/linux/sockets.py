@@ -21,9 +21,11 @@ from agent.system.processes import procfs
 from recovery_kits.linux.netlink import DUMP, attributes, request
 
 _MAX_DESCRIPTORS = 1_024  # For each process. A server opens its listeners before its connections.
-_ESTABLISHED = "01"
+_ESTABLISHED = 1
 _SOCK_DIAG, _BY_FAMILY, _TCP_LISTEN = 4, 20, 10  # NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY and TCP_LISTEN
 _DIAG_REQUEST = struct.Struct("=BBxxI48x")  # family, protocol, state mask; no address or port filter
+_DIAG_REMOTE_REQUEST = struct.Struct("=BBxxI2xH44x")  # the same, with a filter for the remote port
+_DIAG_REMOTE_ADDRESS = struct.Struct("24x16s")
 _DIAG_RESPONSE = struct.Struct("!4xH2x16s")  # the socket's local port and address
 _DIAG_SEND_QUEUE = struct.Struct("=4x48s8xI")  # the socket's ID and its unacknowledged bytes
 _DIAG_INODE = struct.Struct("=68xI")  # the socket's inode, after which the attributes begin
@@ -108,13 +110,12 @@ def port_holders(address: str, port: int) -> list[PortHolder]:
 
 def conflicting_listeners(address: str, port: int) -> list[PortHolder]:
     """Return the owners of the listening TCP sockets that prevent listening on `address` and `port`."""
-    wanted = _in_hex(address)
+    wanted = ip_address(address)
     found = list[PortHolder]()
-    for fields in _sockets("tcp"):
-        host, _, number = fields[1].partition(":")
-        overlaps = host == wanted or not int(host, 16) or not int(wanted, 16)  # 0 is the wildcard address.
-        if int(fields[3], 16) == _TCP_LISTEN and int(number, 16) == port and overlaps:
-            found.append(_find_holder(fields[9], int(fields[7])))
+    for listener in tcp_listeners():
+        host = ip_address(listener.address)
+        if listener.port == port and (host == wanted or host.is_unspecified or wanted.is_unspecified):
+            found.append(_find_holder(listener.inode, listener.uid))
     return found
 
 
@@ -136,8 +137,18 @@ def connected(addresses: Collection[str], port: int) -> str | None:
 
     Connections that the kernel itself has opened are included.
     """
-    established = {fields[2] for fields in _sockets("tcp") if fields[3] == _ESTABLISHED}
-    return next((address for address in addresses if f"{_in_hex(address)}:{port:04X}" in established), None)
+    remotes = set[bytes]()
+    try:
+        for family, size in ((socket.AF_INET, 4), (socket.AF_INET6, 16)):
+            body = _DIAG_REMOTE_REQUEST.pack(
+                family, socket.IPPROTO_TCP, 1 << _ESTABLISHED, socket.htons(port)
+            )
+            for response in request(_SOCK_DIAG, _BY_FAMILY, DUMP, body):
+                remotes.add(_DIAG_REMOTE_ADDRESS.unpack_from(response.content)[0][:size])
+    except FileNotFoundError:  # The kernel lacks `inet_diag`, so every connection must be read.
+        rows = (fields[2].split(":") for fields in _sockets("tcp") if int(fields[3], 16) == _ESTABLISHED)
+        remotes = {ip_address(_from_hex(host)).packed for host, number in rows if int(number, 16) == port}
+    return next((address for address in addresses if ip_address(address).packed in remotes), None)
 
 
 def listening(ports: Collection[HostPort]) -> set[HostPort]:

@@ -1,13 +1,17 @@
 """Tests of the ports and programs that identify an application, with real processes."""
 
 import os
+import shutil
 import socket
 import subprocess
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from unittest.mock import Mock
 
 import psutil
+import pytest
 
-from agent.process.footprint import Footprint, is_present, take_footprint
+from agent.process.footprint import Footprint, _identify, is_present, take_footprint
+from agent.system.processes import procfs
 from tests.support.waiting import wait_until
 
 
@@ -40,6 +44,25 @@ def test_program_matches_another_instance_but_not_other_operands_or_ignored_proc
     with daemon(60) as pid:
         assert is_present(footprint)
         assert not is_present(footprint, {pid})
+
+
+@pytest.mark.parametrize("name", ["server", "server-with-a-very-long-name", "サーバ"])
+def test_search_inspects_only_processes_whose_name_can_match(tmp_path, monkeypatch, name):
+    with ExitStack() as stack:
+        pids = []
+        for program in ("other", "other", name):
+            if not (tmp_path / program).exists():
+                (tmp_path / program).symlink_to(shutil.which("sh"))
+            process = stack.enter_context(subprocess.Popen([tmp_path / program], stdin=subprocess.PIPE))
+            wait_until(lambda pid=process.pid: str(tmp_path) in "".join(procfs.read_command_line(pid)))
+            pids.append(process.pid)
+        monkeypatch.setattr(os, "getpid", lambda: -1)  # A child of the agent has no footprint.
+        footprint = take_footprint(pids[-1:])
+        monkeypatch.undo()
+        monkeypatch.setattr(procfs, "list_pids", lambda: pids)
+        monkeypatch.setattr("agent.process.footprint._identify", identify := Mock(wraps=_identify))
+        assert is_present(footprint)
+        identify.assert_called_once_with(pids[-1])
 
 
 def test_running_script_has_no_footprint():

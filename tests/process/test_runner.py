@@ -6,13 +6,16 @@ import asyncio
 import os
 import resource
 import signal
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import psutil
 import pytest
 
-from agent.process.runner import ABANDONED, MAX_CONCURRENT_COMMANDS, Runner
+from agent.process.runner import ABANDONED, MAX_CONCURRENT_COMMANDS, Runner, _find_process_tree
+from agent.system.processes import procfs
 from recovery_kits.contract import CommandFailed
 from tests.support.commands import is_process_running, pids_in, script
 from tests.support.waiting import until
@@ -186,3 +189,17 @@ def test_excess_commands_queue_instead_of_exhausting_descriptors(run: Runner, tm
         asyncio.run(body())
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (usual, most))
+
+
+def test_process_group_of_any_size_is_found_with_one_scan(monkeypatch: pytest.MonkeyPatch) -> None:
+    command = "for i in 1 2 3 4 5 6 7 8; do sleep 600 & done; setsid sh -c 'echo; exec sleep 600' & wait"
+    with subprocess.Popen(["sh", "-c", command], stdout=subprocess.PIPE, process_group=0) as leader:
+        assert leader.stdout is not None
+        leader.stdout.readline()
+        family = {psutil.Process(leader.pid), *psutil.Process(leader.pid).children()}
+        try:
+            monkeypatch.setattr(procfs, "read_trees", scan := Mock(wraps=procfs.read_trees))
+            assert (_find_process_tree(leader.pid), len(family), scan.call_count) == (family, 10, 1)
+        finally:
+            for process in family:
+                process.kill()

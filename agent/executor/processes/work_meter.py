@@ -8,8 +8,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-import psutil
-
 from agent.system.processes import procfs
 from recovery_kits.linux.sent_bytes import read_sent_bytes
 from recovery_kits.sdk.workload import Workload
@@ -37,7 +35,7 @@ class WorkMeter:
 
     def measure(self, workload: Workload) -> Work:
         """Return the work since the previous call, without stop commands' CPU time and output. May block."""
-        commands = _add_descendants(workload.command_pids)
+        commands = procfs.read_trees(workload.command_pids).keys()
         current = {pid: work for pid in workload.pids if (work := _read_counters(pid)) is not None}
         if not current:  # The kit's query may have failed, so the previous counters remain the baseline.
             return Work()
@@ -101,11 +99,3 @@ def _read_flushed_pages() -> int:
         counters = dict(line.split() for line in Path("/proc/vmstat").read_text().splitlines())
         return int(counters.get("nr_written", 0))
     return 0
-
-
-def _add_descendants(roots: Collection[int]) -> set[int]:
-    pids = set(roots)
-    for root in roots:
-        with suppress(psutil.Error):  # The process has exited.
-            pids.update(child.pid for child in psutil.Process(root).children(recursive=True))
-    return pids

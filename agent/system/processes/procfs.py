@@ -22,6 +22,7 @@ import errno
 import os
 import re
 import time
+from collections import defaultdict
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from itertools import islice
@@ -110,6 +111,23 @@ def list_threads(process: ProcessId) -> list[int]:
 def list_children(process: ProcessId, thread: int) -> list[int]:
     """Return the PIDs of the children that one thread of a process has created."""
     return list(map(int, read_file(process, f"task/{thread}/children").split()))
+
+
+def read_trees(roots: Collection[int]) -> dict[int, Stat]:
+    """Return the state of each existing process among `roots` and their descendants, by PID.
+
+    This reads a file of every process on the host, so pass all roots in one call, and use a thread.
+    """
+    stats = dict[int, Stat]()
+    children = defaultdict[int, list[int]](list)
+    for pid in list_pids() if roots else ():
+        with suppress(OSError):  # The process has exited.
+            stats[pid] = read_stat(pid)
+            children[stats[pid].parent_pid].append(pid)
+    found = [pid for pid in roots if pid in stats]
+    for pid in found:  # The list grows during the iteration.
+        found.extend(children.pop(pid, ()))
+    return {pid: stats[pid] for pid in found}
 
 
 def read_file(process: ProcessId, name: str) -> bytes:

@@ -4,7 +4,7 @@ import subprocess
 import sys
 
 from recovery_kits.filesystem import bystanders
-from recovery_kits.filesystem.mounts import Mount
+from recovery_kits.filesystem.mounts import Mount, read_mounts
 
 
 def test_process_of_a_unit_that_has_restarted_since_its_check_is_no_bystander(monkeypatch):
@@ -23,3 +23,12 @@ def test_helper_program_starts_without_the_kit():
     script = "import sys, recovery_kits.filesystem.holders; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", script], text=True).split()
     assert {"asyncio", "msgspec", "psutil", "recovery_kits.contract"}.isdisjoint(modules)
+
+
+def test_unchanged_lines_of_the_mount_table_are_not_parsed_again(monkeypatch):
+    lines = [f"{number} 1 0:{number} / /srv/{number} rw - tmpfs tmpfs rw" for number in range(500)]
+    monkeypatch.setattr(bystanders.procfs, "read_lines", lambda *_: lines)
+    before = read_mounts()
+    lines[7] = lines[7].replace("rw", "ro")
+    parsed = [new for old, new in zip(before, read_mounts(), strict=True) if new is not old]
+    assert [(mount.mount_point, mount.read_only) for mount in parsed] == [("/srv/7", True)]

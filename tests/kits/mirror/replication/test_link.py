@@ -24,7 +24,13 @@ from tests.support.waiting import on_loop
 
 
 @pytest.mark.parametrize(("address", "other"), [("127.0.0.1", "127.0.0.2"), ("::1", "fd00::1")])
-def test_connected_finds_address_of_established_connection(address: str, other: str) -> None:
+@pytest.mark.parametrize("has_inet_diag", [True, False])
+def test_connected_finds_address_of_established_connection(
+    monkeypatch: pytest.MonkeyPatch, address: str, other: str, has_inet_diag: bool
+) -> None:
+    # The table in /proc lists every connection of the host, so it is only the fallback.
+    unusable = "_sockets" if has_inet_diag else "request"
+    monkeypatch.setattr(f"recovery_kits.linux.sockets.{unusable}", MagicMock(side_effect=FileNotFoundError))
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with socket.create_server((address, 0), family=family) as server:
         port = server.getsockname()[1]
@@ -32,6 +38,7 @@ def test_connected_finds_address_of_established_connection(address: str, other: 
         with socket.create_connection((address, port)):
             assert connected((other, address), port) == address
             assert connected((other,), port) is None
+            assert connected((address,), 1) is None
 
 
 def test_link_detects_connection_that_died_while_agent_was_down(
