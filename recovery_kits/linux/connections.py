@@ -86,12 +86,41 @@ def list_connections(addresses: Collection[Address], limit: int) -> list[Connect
     return found
 
 
-class AcceptCounter:
-    """Reads the number of TCP connections that this host has accepted since it booted, over IPv4 and IPv6.
+class TcpCounter:
+    """Reads one of the kernel's TCP counters, which covers IPv4 and IPv6 since the boot.
 
     The kernel's file stays open between reads, because opening it costs more than reading it.
     """
 
+    _COLUMN: ClassVar[int]  # The position in the row `Tcp` of /proc/net/snmp.
+
+    def __init__(self) -> None:
+        self._file: int | None = None
+
+    def read(self) -> int:
+        """Return the count without blocking. Raise OSError on failure."""
+        if self._file is None:
+            self._file = os.open("/proc/thread-self/net/snmp", os.O_RDONLY)
+        table = os.pread(self._file, 16_384, 0)
+        return int(table[table.rindex(b"\nTcp: ") :].split(maxsplit=self._COLUMN + 1)[self._COLUMN])
+
+    def close(self) -> None:
+        """Close the file. The next `read` opens it again."""
+        if self._file is not None:
+            os.close(self._file)
+            self._file = None
+
+
+class ResetCounter(TcpCounter):
+    """The number of TCP resets that this host has sent."""
+
+    _COLUMN = 14  # OutRsts
+
+
+class AcceptCounter(TcpCounter):
+    """The number of TCP connections that this host has accepted."""
+
+    _COLUMN = 6  # PassiveOpens
     _own = 0  # The connections that this process has made to loopback, which no client can have made.
 
     @classmethod
@@ -99,21 +128,9 @@ class AcceptCounter:
         """Leave out one connection on which a server on loopback has answered this process."""
         cls._own += 1
 
-    def __init__(self) -> None:
-        self._file: int | None = None
-
     def read(self) -> int:
         """Return the count minus the discounted connections, without blocking. Raise OSError on failure."""
-        if self._file is None:
-            self._file = os.open("/proc/thread-self/net/snmp", os.O_RDONLY)
-        table = os.pread(self._file, 16_384, 0)
-        return int(table[table.rindex(b"\nTcp: ") :].split(maxsplit=7)[6]) - self._own  # PassiveOpens
-
-    def close(self) -> None:
-        """Close the file. The next `read` opens it again."""
-        if self._file is not None:
-            os.close(self._file)
-            self._file = None
+        return super().read() - self._own
 
 
 class ProgressMonitor:
@@ -202,16 +219,20 @@ def _destroy_sockets(
             for family, socket_id, _ in _find_sockets(addresses, _OPEN)
             if _ENDPOINTS.unpack_from(socket_id)[::2] not in kept
         )
-        batch = list(islice(requests, _RESET_BATCH))
-        errors = send_batch(_SOCK_DIAG, _DESTROY, batch)
-        for code in errors:
-            if code == errno.EOPNOTSUPP:
-                raise OSError(code, "the kernel was built without CONFIG_INET_DIAG_DESTROY")
-            if code not in {errno.ENOENT, errno.ESTALE}:  # These mean that the socket has closed meanwhile.
-                raise OSError(code, os.strerror(code))
-        count += len(batch) - len(errors)
-        # Do not wait for an empty batch, because clients reconnect at once.
-        if len(batch) < _RESET_BATCH:
+        found = 0
+        # All batches come from one dump, because each dump visits the host's whole table from its start.
+        while time.monotonic() < deadline and (batch := list(islice(requests, _RESET_BATCH))):
+            errors = send_batch(_SOCK_DIAG, _DESTROY, batch)
+            for code in errors:
+                if code == errno.EOPNOTSUPP:
+                    raise OSError(code, "the kernel was built without CONFIG_INET_DIAG_DESTROY")
+                if code not in {errno.ENOENT, errno.ESTALE}:  # The socket has closed meanwhile.
+                    raise OSError(code, os.strerror(code))
+            found += len(batch)
+            count += len(batch) - len(errors)
+        # A dump can skip a socket if others are destroyed meanwhile, so it is repeated. Do not wait for an
+        # empty one, because clients reconnect at once.
+        if found < _RESET_BATCH:
             break
     return count
 

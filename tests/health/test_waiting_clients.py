@@ -85,7 +85,9 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
         monkeypatch.setattr(
             procfs,
             "read_stat",
-            lambda _pid: SimpleNamespace(age_s=lambda: server.age_s, cpu_ticks=server.cpu_s * ticks_per_s),
+            lambda _pid: SimpleNamespace(
+                parent_pid=0, age_s=lambda: server.age_s, cpu_ticks=server.cpu_s * ticks_per_s
+            ),
         )
         yield server
 

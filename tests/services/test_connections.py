@@ -20,11 +20,12 @@ from agent.core.model import Cluster, Hierarchy
 from agent.runtime.view import ClusterView
 from agent.services.connections import tracker
 from agent.services.connections.replication import CONNECTIONS, MAX_CONNECTIONS, Update
+from agent.services.connections.tickle_rounds import SAMPLE_SIZE
 from agent.services.connections.tracker import ConnectionTracker
 from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import Kit
 from recovery_kits.ip.kit import IpKit, IpParameters
-from recovery_kits.linux.connections import AcceptCounter, Address, Connection, DynamicAddresses
+from recovery_kits.linux.connections import AcceptCounter, Address, Connection, DynamicAddresses, ResetCounter
 from recovery_kits.testing import tools
 from tests.kits.aws_harness import no_command
 from tests.support.services import FakeClock, Unavailable, make_config, make_context, reraise
@@ -118,6 +119,8 @@ class World:
         self.loses_message: Callable[[], bool] = lambda: False
         self.live, self.accepted, self.listings = list[Connection](), 0, 0
         self.tickles = list[tuple[float, Address, set[Connection]]]()
+        self.waiting = set[Connection]()  # The clients that a tickle would reach and reset.
+        self.resets = 0
 
     def start(self, node: str, kit: Kit[Any] | None = None) -> FakeAgent:
         if node in self.agents:
@@ -145,6 +148,8 @@ class World:
 
     def send_tickles(self, source: Address, connections: Iterable[Connection]) -> None:
         self.tickles.append((asyncio.get_running_loop().time(), source, set(connections)))
+        self.resets += len(self.waiting.intersection(connections))
+        self.waiting.difference_update(connections)
 
 
 @pytest.fixture
@@ -159,6 +164,7 @@ def run(monkeypatch: pytest.MonkeyPatch) -> Run:
     monkeypatch.setattr(tracker, "MAX_CPU_SHARE", 1e9)
     monkeypatch.setattr(tracker, "list_connections", world.list_connections)
     monkeypatch.setattr(AcceptCounter, "read", lambda _counter: world.accepted)
+    monkeypatch.setattr(ResetCounter, "read", lambda _counter: world.resets)
     monkeypatch.setattr(tracker, "listening_ports", lambda: {5432})
     monkeypatch.setattr(tracker, "send_tickles", world.send_tickles)
 
@@ -210,6 +216,50 @@ def test_tickles_continue_while_hierarchy_starts_and_end_a_minute_later(run: Run
         times = [at - started_at for at, _, _ in world.tickles]
         assert all(0.5 < later - earlier < 1.1 for earlier, later in pairwise(times) if earlier < 14)
         assert 50 < times[-1] < 60
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(("are_waiting", "complete_rounds"), [(False, 2), (True, 3)])
+def test_long_list_is_only_sampled_once_its_clients_have_been_reset(
+    run: Run, are_waiting: bool, complete_rounds: int
+) -> None:
+    async def scenario(world: World) -> None:
+        world.accept(*map(connection, range(MAX_CONNECTIONS)))
+        world.waiting = set(world.live if are_waiting else ())
+        await asyncio.sleep(1)
+        await world.fail_over("a", "b")
+        assert not world.waiting
+        await asyncio.sleep(100)
+        sizes = [len(connections) for _, _, connections in world.tickles]
+        assert sizes.count(MAX_CONNECTIONS) == complete_rounds
+        assert sum(sizes) < len(sizes) * MAX_CONNECTIONS / 4
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("route_at_s", "clients", "within_s"),
+    [
+        (3.2, MAX_CONNECTIONS, 1.5),
+        (21, MAX_CONNECTIONS, 5.5),
+        (2.2, 5, 10),
+        (56, 5, 10),
+        (3.2, SAMPLE_SIZE, 1.5),
+    ],
+)
+def test_clients_of_long_list_are_reset_if_their_route_moves_late(
+    run: Run, route_at_s: float, clients: int, within_s: float
+) -> None:
+    async def scenario(world: World) -> None:
+        connections = list(map(connection, range(MAX_CONNECTIONS)))
+        world.accept(*connections)
+        await asyncio.sleep(1)
+        await world.fail_over("a", "b")
+        await asyncio.sleep(route_at_s)
+        world.waiting = set(connections[:clients])
+        await asyncio.sleep(within_s)
+        assert not world.waiting
 
     run(scenario)
 

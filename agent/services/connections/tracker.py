@@ -29,6 +29,7 @@ from agent.core.ids import Tag
 from agent.core.model import Hierarchy
 from agent.runtime.context import ServiceContext
 from agent.services.connections.replication import MAX_CONNECTIONS, ConnectionList, ListReplicator
+from agent.services.connections.tickle_rounds import TickleRounds
 from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import Kit
 from recovery_kits.linux.connections import (
@@ -36,6 +37,7 @@ from recovery_kits.linux.connections import (
     Address,
     Connection,
     DynamicAddresses,
+    ResetCounter,
     list_connections,
 )
 from recovery_kits.linux.sockets import listening_ports
@@ -64,6 +66,7 @@ class _Tickles:
     received_at: float
     starting_at: float  # The last time at which the hierarchy was seen to be starting.
     due_at: float = -math.inf
+    rounds: TickleRounds = field(default_factory=TickleRounds)
 
 
 @dataclass
@@ -94,13 +97,14 @@ class ConnectionTracker:
         self._kernel = BlockingRunner("the kernel", timeout_s=KERNEL_TIMEOUT_S, max_pending=1)
         self._resources: dict[Tag, _Resource] = {}
         self._accept_counter = AcceptCounter()
+        self._reset_counter = ResetCounter()
         self._accepted: int | None = None  # The kernel's count at the last listing; None forces a listing.
         self._may_list_at = -math.inf
         self._logged: set[str] = set()
 
     async def run(self) -> None:
         """Track and tickle connections until cancelled."""
-        with closing(self._accept_counter):
+        with closing(self._accept_counter), closing(self._reset_counter):
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._replicator.run())
                 self._state_changed.set()
@@ -152,7 +156,7 @@ class ConnectionTracker:
                 "Cannot list the clients' TCP connections, so they may not notice a move: %s", error
             )
         for tag, resource in list(self._resources.items()):
-            if resource.tickles is not None and now >= resource.tickles.due_at:
+            if resource.tickles is not None:
                 await self._tickle(tag, resource, resource.tickles, now)
 
     async def _refresh_lists(self) -> None:
@@ -192,14 +196,22 @@ class ConnectionTracker:
             return
         if self._context.cluster.phase_on(self._context.me, resource.hierarchy.name) is Phase.STARTING:
             tickles.starting_at = min(now, tickles.received_at + MAX_START_S)
-        if now - tickles.starting_at > SLOW_PERIOD_S:
+        if now - tickles.starting_at > SLOW_PERIOD_S and not tickles.rounds.was_sample:
             resource.tickles, self._accepted = None, None
 
     async def _tickle(self, tag: Tag, resource: _Resource, tickles: _Tickles, now: float) -> None:
-        is_fast = now - tickles.starting_at < FAST_PERIOD_S
-        tickles.due_at = now + (FAST_INTERVAL_S if is_fast else SLOW_INTERVAL_S)
+        """Send a round of tickles if one is due, or if clients have answered a sample."""
         try:
-            await self._kernel.run(partial(_tickle_all, resource.kit, frozenset(tickles.stranded)))
+            resets = self._reset_counter.read()
+        except OSError:
+            resets = None
+        if now < tickles.due_at and not (tickles.rounds.was_sample and tickles.rounds.is_answered(resets)):
+            return
+        elapsed_s = now - tickles.starting_at
+        tickles.due_at = now + (FAST_INTERVAL_S if elapsed_s < FAST_PERIOD_S else SLOW_INTERVAL_S)
+        connections = tickles.rounds.select(tickles.stranded, resets, is_last=elapsed_s > SLOW_PERIOD_S)
+        try:
+            await self._kernel.run(partial(_tickle_all, resource.kit, connections))
         except OSError as error:
             self._log_once("%s: cannot send tickle ACKs, so clients may not notice the move: %s", tag, error)
 

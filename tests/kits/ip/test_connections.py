@@ -13,13 +13,14 @@ from dataclasses import dataclass, replace
 from ipaddress import IPv4Interface, IPv6Interface, ip_address
 from pathlib import Path
 from typing import TypeVar
+from unittest.mock import Mock
 
 import pytest
 
 from recovery_kits.eni import EniKit, EniParameters
 from recovery_kits.ip import IpKit
 from recovery_kits.linux import connections
-from recovery_kits.linux.connections import AcceptCounter, Address, Connection, list_connections
+from recovery_kits.linux.connections import AcceptCounter, Address, Connection, ResetCounter, list_connections
 from recovery_kits.linux.tickle import send_tickles
 from recovery_kits.testing import tools
 from tests.kits.attachment.fake_interface import DOWN, UP, make_link
@@ -142,6 +143,16 @@ def test_remove_resets_more_than_one_batch_on_ipv4_and_dual_stack_sockets(hosts:
     assert lines == ["TCP connections that were reset: 160"]
 
 
+def test_batches_of_a_reset_share_one_dump(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connections, "_RESET_BATCH", 4)
+    monkeypatch.setattr(connections, "_find_sockets", dump := Mock(wraps=connections._find_sockets))
+    clients = [hosts.connect(V4.ip)[0] for _ in range(40)]
+    hosts.node.run_action(kit().remove)
+    for client in clients:
+        assert_reset(client)
+    assert dump.call_count == 2
+
+
 def test_recover_keeps_connections(hosts: Hosts) -> None:
     connection = hosts.connect(V4.ip)
     hosts.node.run_action(kit().recover)
@@ -205,8 +216,11 @@ def test_tickle_resets_stranded_client(hosts: Hosts, address: Interface, firewal
     client, connection = hosts.strand(address.ip)
     if firewall == "node":  # Like a new owner, the node has never tracked the connection.
         hosts.node.sh(FIREWALL)
+    counter = hosts.sockets.enter_context(closing(ResetCounter()))
+    resets = hosts.on_node(counter.read)
     wait_until(lambda: hosts.on_node(lambda: send_tickles(address.ip, [connection])) or has_ended(client))
     assert_reset(client)
+    assert counter.read() > resets
 
 
 @both_families
