@@ -280,7 +280,7 @@ def test_self_fenced_node_is_ineligible_until_recover() -> None:
     assert why == (
         "the node self-fenced because app could not be removed. Fix the cause, then run: kage recover app"
     )
-    host.send_command(Recover(hierarchy=DB, tag=APP))
+    host.send_command(Recover(hierarchy=DB, tag=APP, here_only=True))  # The owner relays the command.
     assert ineligibility_reason(host.node.context, DB, Instant(host.now)) == ""
 
 
@@ -301,7 +301,7 @@ def test_unremovable_resource_started_at_boot_does_not_self_fence(quorum: Quorum
         (alarm,) = host.with_message("unremoved-stays", tag="app")
         assert fields(alarm, "unremoved-stays")["no_reset"] == message("no-reset-not-started")
     host.failing.clear()
-    host.send_command(Recover(hierarchy=DB, tag=APP))
+    host.send_command(Recover(hierarchy=DB, tag=APP, here_only=True))  # The owner relays the command.
     host.advance_time(1_000)
     assert not host.runs
     assert ineligibility_reason(host.node.context, DB, Instant(host.now)) == ""

@@ -2,7 +2,7 @@
 import { html, useEffect, useState } from "./vendor/htm-preact-3.1.1.js";
 import { Bars, stepName } from "./bars.js";
 import { Command, Dialog, withCode } from "./dialog.js";
-import { headlineProblem } from "./health.js";
+import { headline, headlineProblem } from "./health.js";
 import { shape } from "./shapes.js";
 import { sh } from "./shell.js";
 import { duration, t } from "./words.js";
@@ -44,13 +44,23 @@ export function Switchover({ model, name, node }) {
   const hierarchy = model.status.hierarchies.find((candidate) => candidate.name === name);
   const onNode = hierarchy?.nodes[node];
   const eligible = onNode?.eligible && hierarchy.owner && hierarchy.owner !== node && !model.stale;
-  if (!eligible || plan?.refused || plan?.obstacles) {
-    return html`<${Dialog} model=${model} heading=${t("no-plan", { name, node })} cancelLabel=${t("close")}><p class="lead" lang="en">${plan?.refused || plan?.obstacles || onNode?.why_not}</p><//>`;
+  // The prediction is void once another move has begun or ended.
+  const [term] = useState(hierarchy?.term);
+  const [isSending, setSending] = useState(false); // The status may show this dialog's own move before the response arrives.
+  const isOvertaken = hierarchy && !isSending && (hierarchy.move || !hierarchy.owner || hierarchy.owner === node || hierarchy.term !== term);
+  const overtaken = isOvertaken && t("plan-overtaken", { name, state: headline(hierarchy) });
+  if (!eligible || overtaken || plan?.refused || plan?.obstacles) {
+    return html`<${Dialog} model=${model} heading=${t("no-plan", { name, node })} cancelLabel=${t("close")}>${overtaken ? html`<p class="lead">${overtaken}</p>` : html`<p class="lead" lang="en">${plan?.refused || plan?.obstacles || onNode?.why_not}</p>`}<//>`;
   }
   const outage = headlineProblem(model.status, hierarchy);
   // The switchover is over once the hierarchy is in service in a newer term, on the target or back on the original node.
   const done = (status) => status.hierarchies.some((current) => current.name === name && current.term > hierarchy.term && current.verdict.id === "in-service");
-  const submit = () => model.sendCommand(`/v1/hierarchies/${encodeURIComponent(name)}/in-service`, { node, term: hierarchy.term }, { done, timeoutMs: MOVE_TIMEOUT_MS });
+  const submit = async () => {
+    setSending(true);
+    const result = await model.sendCommand(`/v1/hierarchies/${encodeURIComponent(name)}/in-service`, { node, term }, { done, timeoutMs: MOVE_TIMEOUT_MS });
+    setSending(Boolean(result?.accepted));
+    return result;
+  };
   return html`<${Dialog} model=${model} heading=${t("plan", { name, node })} confirm=${{ text: t("go", { node }), submit, disabled: !plan }} cancelLabel=${t("leave", { owner: hierarchy.owner })}>
     ${outage?.id === "no-backends" && html`<p class="lead">${shape("isu")} <b>${t("plan-no-backends", { pool: outage.values.pool, node, owner: hierarchy.owner })}</b></p>`}
     ${plan ? html`<${Prediction} plan=${plan} />` : html`<p class="lead">${t("asking")}</p>`}

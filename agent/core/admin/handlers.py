@@ -331,20 +331,29 @@ def _restart(context: NodeContext, command: Restart, at: Instant) -> Decision | 
 
 
 def _recover(context: NodeContext, command: Recover, at: Instant) -> Decision | ForwardTo:
+    """Retry the failed resources on the owner, and clear the hierarchy's failures on every reachable node.
+
+    A live owner executes the command first, and relays it. Otherwise it could learn that a standby is
+    eligible again before it has retried, and would fail over.
+    """
     name, tag = command.hierarchy, command.tag
     machine, owner = context.machines[name], context.authority.register(name).owner
     if all(resource.tag != tag for resource in machine.spec.resources):
         return _reject(f"{name} has no resource named {tag}")
+    if (
+        not command.here_only
+        and owner is not None
+        and owner != context.state.me
+        and _is_alive(context, owner)
+    ):
+        return ForwardTo(owner)
     effects = clear_failures(context, name, at, message("operator-cleared"))
     machine.state.moves = MoveHistory()
     shared_faults.forget_failures(machine)
     for _, record in machine.resources():
         record.recoveries.clear()
-    others = (
-        []
-        if command.here_only
-        else [peer for peer in context.state.peers if _needs_recover(context, peer, name)]
-    )
+    peers = [] if command.here_only else list(context.state.peers)
+    others = [peer for peer in peers if _is_alive(context, peer) and context.peer_report(peer, name)]
     # The request id is empty because no caller waits for the reply.
     relayed = Forward(request=RequestId(""), command=replace(command, here_only=True))
     effects += [Send(peer, relayed) for peer in others]
@@ -542,17 +551,6 @@ def _needs_start(context: NodeContext, owner: NodeId, command: BringInService) -
     if report.phase is Phase.STOPPING:
         return cancels
     return (cancels and report.leaving) or report.phase is Phase.STUCK or _failed_tag(report) is not None
-
-
-def _needs_recover(context: NodeContext, peer: NodeId, name: HierarchyId) -> bool:
-    """Return whether a live peer may have failures of the hierarchy to clear or resources to repair."""
-    report = context.peer_report(peer, name)
-    if report is None or not _is_alive(context, peer):
-        return False
-    # The owner may have used up its local recoveries.
-    is_owner = context.authority.register(name).owner == peer
-    failed = any(resource.state is ResourceState.OSF for resource in report.resources)
-    return is_owner or not report.eligible or report.yielded or failed
 
 
 def _failed_tag(report: HierarchyReport | None) -> str | None:

@@ -132,9 +132,14 @@ def moved_to(node: str, before: HierarchyView) -> Goal:
     origin, in_service = before.owner, in_service_on(node)
     if origin is None or origin == node or phase_on(before, origin) != "running":
         return in_service
+    has_begun = False
 
     def evaluate(hierarchy: HierarchyView) -> Observation:
+        nonlocal has_begun
         observation = in_service(hierarchy)
+        has_begun = has_begun or hierarchy.move is not None or hierarchy.term > before.term
+        if not observation.blocker and (reason := _describe_overtaking(hierarchy, before, node, has_begun)):
+            return Observation(blocker=f"the switchover to {node} was overtaken: {reason}")
         if observation.reached or hierarchy.term <= before.term or node not in hierarchy.nodes:
             return observation
         failed, phase = f"the switchover to {node} failed", phase_on(hierarchy, origin)
@@ -154,6 +159,20 @@ def moved_to(node: str, before: HierarchyView) -> Goal:
         )
 
     return evaluate
+
+
+def _describe_overtaking(hierarchy: HierarchyView, before: HierarchyView, node: str, has_begun: bool) -> str:
+    """Describe the result of another command that has replaced the move to `node`, or return ""."""
+    name, owner = hierarchy.name, hierarchy.owner
+    if owner is None:
+        return f"an operator has taken {name} out of service" if hierarchy.held else ""
+    if owner == node or hierarchy.move is not None or phase_on(hierarchy, owner) != "running":
+        return ""
+    if owner != before.owner:
+        return f"another move has taken {name} to {owner}"
+    return (
+        f"another command has kept {name} on {owner}" if has_begun and hierarchy.term == before.term else ""
+    )
 
 
 def _describe_override(hierarchy: HierarchyView) -> str:
