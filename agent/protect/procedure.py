@@ -27,7 +27,7 @@ from agent.core.text.phrases import message
 from agent.guided import host
 from agent.guided.claim import stale_plan_error
 from agent.guided.hosts import system
-from agent.guided.hosts.tree_copy import measure
+from agent.guided.hosts.tree_scan import measure
 from agent.guided.steps import Step, StepError
 from agent.protect import former_hold, tables
 from agent.protect.clients import health_check

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import errno
-import io
 import os
-import shutil
 import stat
 import time
-from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
+from agent.guided.hosts import entry_copy, tree_copy
 from agent.guided.hosts.tree_copy import TreeCopy, differs, merge
 from agent.system.files import file_labels
 
@@ -72,11 +70,8 @@ def test_last_pass_fails_if_the_source_changes_after_a_file_was_copied(source, t
 
 
 def test_read_error_in_a_sparse_file_is_not_taken_for_a_hole(source, target, monkeypatch):
-    class Unreadable(io.FileIO):
-        seek = failing(errno.EIO)
-
     make_sparse(source / "file")
-    monkeypatch.setattr(Path, "open", lambda path, mode, **_: Unreadable(path, mode))
+    monkeypatch.setattr(os, "lseek", failing(errno.EIO))
     with pytest.raises(OSError, match="Input/output error"):
         TreeCopy(source, target, lambda _: None).copy_idle()
 
@@ -149,6 +144,6 @@ def test_recently_changed_file_is_copied_again_although_its_timestamp_is_the_sam
     copy = TreeCopy(source, target, lambda _: None)
     monkeypatch.setattr(time, "time_ns", lambda: (source / "file").stat().st_ctime_ns)
     copy.copy_live()
-    monkeypatch.setattr(shutil, "copyfile", copy_file := Mock(wraps=shutil.copyfile))
+    monkeypatch.setattr(tree_copy, "copy_entry", copy_file := Mock(wraps=entry_copy.copy_entry))
     copy.copy_idle()
     assert copy_file.call_count == 1

@@ -10,10 +10,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from agent.guided.hosts import system, tree_copy
+from agent.guided.hosts import entry_copy, system, tree_copy, tree_scan
 from agent.guided.hosts.tree_copy import TreeCopy
 from agent.guided.steps import StepError
 from agent.protect.cluster import RejectedError
@@ -139,14 +140,14 @@ def test_repeated_signals_at_any_step_leave_the_database_online(
 def test_private_file_is_never_readable_by_others_while_it_is_copied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def copy_and_record(old: Path, new: Path, **_: bool) -> None:
-        copy_file(old, new)
-        modes.append(new.stat().st_mode & 0o777)
+    def copy_and_record(reader: int, writer: int, info: os.stat_result) -> None:
+        copy_file(reader, writer, info)
+        modes.append(os.fstat(writer).st_mode & 0o777)
 
-    source, modes, copy_file = tmp_path / "source", list[int](), shutil.copyfile
+    source, modes, copy_file = tmp_path / "source", list[int](), entry_copy._copy_content
     source.mkdir()
     (source / "ibdata1").touch(0o660)
-    monkeypatch.setattr(shutil, "copyfile", copy_and_record)
+    monkeypatch.setattr(entry_copy, "_copy_content", copy_and_record)
     TreeCopy(source, tmp_path / "target", lambda _: None).copy_live()
     assert modes == [0o600]
 
@@ -229,21 +230,12 @@ def test_second_pass_skips_only_unchanged_files_that_are_not_mapped(
     for name in ("cold", "hot", "mapped"):
         (source / name).write_text(name)
     monkeypatch.setattr(tree_copy, "TIMESTAMP_MARGIN_NS", -1_000_000_000)
-    copy, copied, copy_file = (
-        TreeCopy(source, tmp_path / "target", lambda _: None),
-        set[str](),
-        shutil.copyfile,
-    )
-
-    def record(old: Path, new: Path, **_: bool) -> None:
-        copied.add(old.resolve().name)
-        copy_file(old, new)
-
+    copy = TreeCopy(source, tmp_path / "target", lambda _: None)
     copy.copy_live([source / "mapped"])
     (source / "hot").write_text("changed")
-    monkeypatch.setattr(shutil, "copyfile", record)
+    monkeypatch.setattr(tree_copy, "copy_entry", copy_entry := Mock(wraps=entry_copy.copy_entry))
     copy.copy_idle()
-    assert copied == {"hot", "mapped"}
+    assert {call.args[0] for call in copy_entry.call_args_list} == {"hot", "mapped"}
 
 
 @pytest.mark.parametrize("replaced", ["source/sub", "source/sub/file", "target/sub"])
@@ -259,7 +251,7 @@ def test_link_that_replaces_a_scanned_entry_is_not_followed(tmp_path: Path, repl
     TreeCopy(tmp_path / "source", tmp_path / "target", replace_with_link).copy_live()
     assert (tmp_path / replaced).is_symlink()
     assert (tmp_path / "foreign/sub/file").read_text() == "foreign"
-    assert list(tree_copy.scan(tmp_path / "target")) == [Path(), Path("sub")]
+    assert list(tree_scan.scan(tmp_path / "target")) == [Path(), Path("sub")]
 
 
 def test_copy_of_a_link_leaves_its_referent_alone(tmp_path: Path) -> None:

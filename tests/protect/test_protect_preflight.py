@@ -14,8 +14,9 @@ from unittest.mock import Mock
 import pytest
 
 from agent.api.requests.hosts import HostReport
-from agent.guided.hosts import system, tree_copy, writers
-from agent.guided.hosts.tree_copy import TreeCopy, Usage, measure
+from agent.guided.hosts import system, writers
+from agent.guided.hosts.tree_copy import TreeCopy
+from agent.guided.hosts.tree_scan import Usage, measure
 from agent.guided.steps import StepError
 from agent.protect.data.migration import STAGING_DIRECTORY, require_room
 from agent.protect.inspection import preflight
@@ -120,7 +121,7 @@ def test_sparse_file_stays_sparse_and_counts_with_its_blocks(tmp_path: Path) -> 
     TreeCopy(source, tmp_path / "copy", lambda _: None).copy_idle()
     assert (tmp_path / "copy/image").read_bytes() == (source / "image").read_bytes()
     assert (tmp_path / "copy/image").stat().st_blocks * 512 < 1 << 20
-    assert 10_000 < tree_copy.total_bytes(source) < 1 << 20
+    assert 10_000 < measure(source).size < 1 << 20
 
 
 def test_hard_link_counts_once_and_is_named_if_it_leaves_the_tree(tmp_path: Path) -> None:

@@ -33,7 +33,8 @@ from agent.backups.restore.staging import CHECKPOINT, StagedCopy, Tree, delete_c
 from agent.executor.starts.restore_gate import MARKER, WORK_DIRECTORY
 from agent.guided import host
 from agent.guided.hosts import writers
-from agent.guided.hosts.tree_copy import copy_directory_attributes, measure, scan
+from agent.guided.hosts.tree_copy import copy_directory_attributes
+from agent.guided.hosts.tree_scan import measure, scan
 from agent.guided.steps import StepError
 from agent.storage.documents import DamagedDocumentError, read_document
 from agent.storage.stores import StoreKind

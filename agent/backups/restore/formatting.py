@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from agent.guided import host
-from agent.guided.hosts.tree_copy import Usage
+from agent.guided.hosts.tree_scan import Usage
 from agent.guided.steps import StepError
 from agent.system.package_hints import install_hint
 from agent.system.processes.programs import find_program

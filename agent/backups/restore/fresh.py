@@ -32,7 +32,7 @@ from agent.backups.restore.procedure import Restore, require_accepted
 from agent.backups.restore.source import Source
 from agent.executor.starts.restore_gate import MARKER
 from agent.guided.claim import Claim
-from agent.guided.hosts.tree_copy import measure
+from agent.guided.hosts.tree_scan import measure
 from agent.guided.outage import Outage
 from agent.guided.steps import StepError, ignore_signals
 from agent.health.goals import Observation, in_service_on

@@ -31,7 +31,7 @@ from agent.backups.restore.options import RestoreOptions
 from agent.backups.restore.source import Source, inspect_backup
 from agent.backups.retention import HOLD
 from agent.executor.starts.restore_gate import start_lock_path
-from agent.guided.hosts.tree_copy import measure
+from agent.guided.hosts.tree_scan import measure
 from agent.guided.outage import REPETITION_VARIABLE, Outage
 from agent.guided.steps import StepError, ignore_signals
 from agent.health.goals import Goal, Observation, in_service_on, out_of_service, phase_on

@@ -29,7 +29,8 @@ from typing import NamedTuple
 import msgspec
 
 from agent.executor.starts.restore_gate import WORK_DIRECTORY
-from agent.guided.hosts.tree_copy import Entry, copy_metadata, scan
+from agent.guided.hosts.tree_copy import copy_metadata
+from agent.guided.hosts.tree_scan import Entry, scan
 from agent.storage.documents import read_document
 from agent.storage.stores import StoreKind
 from agent.system.files import file_labels, user_paths

@@ -25,7 +25,8 @@ from typing import NamedTuple
 from agent.api.requests.hosts import HostError
 from agent.guided.hosts import system
 from agent.guided.hosts.directories import remove_private_parents
-from agent.guided.hosts.tree_copy import TreeCopy, merge, scan
+from agent.guided.hosts.tree_copy import TreeCopy, merge
+from agent.guided.hosts.tree_scan import scan
 from agent.guided.steps import StepError
 from agent.system.processes import procfs
 from recovery_kits.filesystem.applications import with_relatives

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from agent.guided.hosts.tree_copy import scan
+from agent.guided.hosts.tree_scan import scan
 from agent.system.files import file_labels
 from recovery_kits.filesystem.mounts import read_mounts, top_mount
 

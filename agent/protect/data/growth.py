@@ -29,7 +29,7 @@ from agent.guided import host
 from agent.guided.claim import Claim
 from agent.guided.hosts import directories
 from agent.guided.hosts.mirror_setup import mount_point
-from agent.guided.hosts.tree_copy import measure
+from agent.guided.hosts.tree_scan import measure
 from agent.guided.steps import Step, StepError
 from agent.health.goals import Observation, out_of_service
 from agent.protect import tables

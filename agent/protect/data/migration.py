@@ -34,7 +34,8 @@ from agent.guided import host
 from agent.guided.hosts import directories, system, writers
 from agent.guided.hosts.mirror_setup import mount_point
 from agent.guided.hosts.record import load_record, save_record
-from agent.guided.hosts.tree_copy import TIMESTAMP_MARGIN_NS, TreeCopy, Usage, differs, measure, total_bytes
+from agent.guided.hosts.tree_copy import TIMESTAMP_MARGIN_NS, TreeCopy, differs
+from agent.guided.hosts.tree_scan import Usage, measure
 from agent.guided.outage import Outage
 from agent.guided.steps import StepError, describe_copy
 from agent.protect.cluster import BaseCluster
@@ -330,7 +331,7 @@ class Migration:
         original = self._original(directory.path) or path
         if original.exists() and not differs(original, copy):
             return False
-        if total_bytes(copy) > MAX_SHARE_OF_FREE_SPACE * shutil.disk_usage(path.parent).free:
+        if measure(copy).size > MAX_SHARE_OF_FREE_SPACE * shutil.disk_usage(path.parent).free:
             raise StepError(f"{copy} has the newest data, for which {path.parent} has no room")
         newer = leftovers.private_path(Path(f"{path}.partial"))
         directories.make_private_parents(newer)

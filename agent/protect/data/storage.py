@@ -22,7 +22,7 @@ from agent.config.toml.positions import show_key
 from agent.core.text.phrases import message
 from agent.guided import mirror_creation
 from agent.guided.hosts.mirror_setup import BLANK_DISK_HINT, mount_point
-from agent.guided.hosts.tree_copy import total_bytes
+from agent.guided.hosts.tree_scan import measure
 from agent.guided.mirror_new_disks import NEW_VOLUME_NOTE
 from agent.guided.outage import RESTART_S
 from agent.guided.steps import Step, StepError, recording_cause
@@ -105,7 +105,7 @@ def describe_downtime(paths: Sequence[str], *, is_copied: bool, is_sealed: bool 
         return Paragraph(
             Sentence(message("step-copies-again"), "source"), Sentence(message("step-final-copy"), "downtime")
         )
-    data_bytes = sum(total_bytes(Path(path)) for path in paths)
+    data_bytes = sum(measure(Path(path)).size for path in paths)
     longest_s = RESTART_S + data_bytes / ASSUMED_BYTES_PER_S
     estimate = message(
         "step-downtime", usual=RESTART_S, longest=f"{longest_s:,.0f}", rate=f"{ASSUMED_BYTES_PER_S / 1e6:.0f}"

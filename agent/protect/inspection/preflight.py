@@ -12,7 +12,7 @@ from agent.core.text.phrases import message
 from agent.guided import host
 from agent.guided.hosts import directories, system, writers
 from agent.guided.hosts.mirror_setup import mount_point
-from agent.guided.hosts.tree_copy import Usage
+from agent.guided.hosts.tree_scan import Usage
 from agent.guided.steps import StepError
 from agent.protect.cluster import Cluster
 from agent.protect.data import context_mount, database

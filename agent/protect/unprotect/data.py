@@ -34,7 +34,8 @@ from agent.guided.hosts.directories import (
     require_private,
 )
 from agent.guided.hosts.removal import show
-from agent.guided.hosts.tree_copy import TreeCopy, measure
+from agent.guided.hosts.tree_copy import TreeCopy
+from agent.guided.hosts.tree_scan import measure
 from agent.guided.steps import StepError, describe_copy
 from agent.health.goals import Observation
 from agent.protect.unprotect.moved_database import BACKUP_SUFFIX, restore_postgresql_config

@@ -12,7 +12,7 @@ from agent.config.model import Config
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.text.phrases import message
 from agent.executor.starts.restore_gate import WORK_DIRECTORY
-from agent.guided.hosts.tree_copy import scan
+from agent.guided.hosts.tree_scan import scan
 from agent.guided.jobs import describe_guarded_jobs
 from agent.guided.steps import StepError
 from agent.protect.clients.exports import SERVER_UNIT, read_host_exports

@@ -27,7 +27,7 @@ from agent.backups.restore.exchange import Exchange
 from agent.backups.restore.layout import read_layout
 from agent.backups.restore.staging import StagedCopy, Tree
 from agent.guided import host
-from agent.guided.hosts.tree_copy import Usage
+from agent.guided.hosts.tree_scan import Usage
 from agent.guided.steps import StepError
 from agent.system.files import file_labels
 from tests.backups.restore.test_restore_volumes import FILESYSTEM, TAG, layout_of
