@@ -50,7 +50,9 @@ def test_rollback_to_the_bare_mirror_needs_an_override_and_its_data_is_not_forgo
         await app.must("b", "config rollback 2 --detach-data")
         refusal = (await app.kage("a", app.command("add-directory") + " --mirror /dev/none")).stderr
         assert f"would run without the data of {app.first}" in refusal
-        assert f"{app.first} does not get its data back" in await app.must("a", "unprotect app --dry-run")
+        plan = await app.must("a", "unprotect app --dry-run")
+        assert f"{app.first} does not get its data back" in plan
+        assert "Expect about 10 s" in plan
         await app.must("a", re.search("`kage (config rollback .)`", refusal)[1])
         await cluster.until(lambda: cluster.hosts_running(UNIT))
         await app.must("a", app.command("add-directory"))

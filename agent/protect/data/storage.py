@@ -22,13 +22,12 @@ from agent.config.toml.positions import show_key
 from agent.core.text.phrases import message
 from agent.guided import mirror_creation
 from agent.guided.hosts.mirror_setup import BLANK_DISK_HINT, mount_point
-from agent.guided.hosts.tree_scan import measure
 from agent.guided.mirror_new_disks import NEW_VOLUME_NOTE
-from agent.guided.outage import RESTART_S
 from agent.guided.steps import Step, StepError, recording_cause
 from agent.health.goals import Observation
 from agent.protect import tables
 from agent.protect.cluster import Cluster, Table
+from agent.protect.data.downtime import estimate_downtime
 from agent.protect.data.resync_estimate import describe_full_resync
 from agent.system.manual import page
 from agent.system.processes.programs import find_program
@@ -49,7 +48,6 @@ from recovery_kits.mirror.parameters import MirrorParameters
 INSPECTION_TIMEOUT_S = 120.0
 POLL_INTERVAL_S = 1.0
 USABLE_SHARE = 0.85  # The mirror and the filesystem need the rest of the disk for their metadata.
-ASSUMED_BYTES_PER_S = 50e6  # The default throughput of an EBS volume, shared with the mirror's first resync.
 
 
 def require_first_node(cluster: Cluster, name: str) -> None:
@@ -105,17 +103,11 @@ def describe_downtime(paths: Sequence[str], *, is_copied: bool, is_sealed: bool 
         return Paragraph(
             Sentence(message("step-copies-again"), "source"), Sentence(message("step-final-copy"), "downtime")
         )
-    data_bytes = sum(measure(Path(path)).size for path in paths)
-    longest_s = RESTART_S + data_bytes / ASSUMED_BYTES_PER_S
-    estimate = message(
-        "step-downtime", usual=RESTART_S, longest=f"{longest_s:,.0f}", rate=f"{ASSUMED_BYTES_PER_S / 1e6:.0f}"
-    )
-    shown = estimate if round(longest_s) > RESTART_S else message("step-downtime-short", usual=RESTART_S)
+    data_bytes, downtime = estimate_downtime({Path(path): () for path in paths})
     return Paragraph(
         Sentence(message("step-copies-size", size=format_bytes(data_bytes)), "source"),
         Sentence(message("step-final-copy"), "detail"),
-        Sentence(shown, "downtime"),
-        Sentence(message("step-downtime-varies"), "downtime"),
+        *downtime,
     )
 
 

@@ -24,6 +24,7 @@ from agent.guided.hosts import removal
 from agent.guided.steps import Step, StepError
 from agent.health.goals import describe_failure
 from agent.protect.cluster import BaseCluster
+from agent.protect.data.downtime import estimate_downtime
 from agent.protect.unprotect import boot, data, records, remote
 from agent.protect.unprotect.claims import Claims
 from agent.protect.unprotect.inventory import Inventory
@@ -151,9 +152,12 @@ class Planner:
                 for left in cluster.find_detached(name)
             )
             amount = f"{size / 1e6:,.0f} MB" if view.owner else message("step-the-data")
+            trees = {Path(item.source): list(map(Path, item.skip)) for item in handover.directories}
+            downtime = estimate_downtime(trees)[1] if view.owner else []  # Only mounted data can be scanned.
             detail = Paragraph(
                 Sentence(message("step-copies-back", amount=amount), "source"),
                 Sentence(message("step-final-copy-back"), "downtime", cli=_DOWNTIME),
+                *downtime,
             )
         if handover is earlier:
             self.report.notes += handover.notes
