@@ -101,6 +101,7 @@ ALLOWED = {
         "agent.api.transport",
         "agent.decoding",
         "agent.api.guest_view",
+        "agent.core.text.phrases",
         "agent.system.files.pem",
         "agent.system.processes.procfs",
         "agent.system.processes.programs",

@@ -6,7 +6,7 @@ contain an application's output leaves the hosts in this form too.
 Invariants:
 - Whether a text is hidden depends on the field that holds it, so the rule also covers older peers and events.
 - A hidden text stays non-empty, because the page treats the presence of a reason as a fault.
-- A guest learns neither the diagnosed cause of a fault nor the paths and the use of a filesystem.
+- A guest learns neither the diagnosed cause of a fault nor the path of a filesystem, disk or file.
 """
 
 from __future__ import annotations
@@ -42,11 +42,16 @@ _PUBLIC_PLACEHOLDERS = frozenset(
     | {"address"}
     | {"path", "source", "port", "digest", "mine", "its", "version", "keys", "number", "term", "size"}
     | {"when", "since", "until", "seconds", "minutes", "ms", "duration", "out", "planned", "percent"}
+    | {"free"}
 )
-# The lists that a guest receives empty. They have mount points, log lines, process names and AWS's messages.
-_WITHHELD_LISTS = frozenset({"filesystems", "causes", "diagnoses"})
+# The lists that a guest receives empty. They have log lines, process names and AWS's messages.
+_WITHHELD_LISTS = frozenset({"causes", "diagnoses"})
+# The fields and placeholders that hold either a name, such as that of a comm path, or a path on a host.
+_NAME_OR_PATH = frozenset({"path", "source", "subject"})
+# Matches a parameter in TOML syntax that has a path, or that identifies a filesystem as /etc/fstab does.
+_LOCATION = re.compile(r'["\s=:]/|"(PART)?(UUID|LABEL)=')
 # The phrases of which only the node is shown, because they describe a host's files.
-_PRIVATE_PHRASES = frozenset({"space-low", "inodes-low", "space-ok", "store-set-aside", "store-unusable"})
+_PRIVATE_PHRASES = frozenset({"store-set-aside", "store-unusable"})
 
 
 def filter_report(body: bytes) -> bytes:
@@ -86,15 +91,16 @@ def _filter(value: Any, field: str, public: AbstractSet[str]) -> Any:
         return _filter_phrase(value, "")
     if field in _WITHHELD_LISTS and isinstance(value, list):
         return []
-    if field == "conditions" and isinstance(value, list):  # The subject of this kind is a mount point.
-        value = [view for view in value if view["kind"] != "space-low"]
+    if field == "parameters" and isinstance(value, dict):
+        return _hide_locations(value)
     if isinstance(value, str) and field == "command":
         return _CHECK_URL.sub(HIDDEN, value)
     if isinstance(value, str):
-        return HIDDEN if value and field in FREE_TEXT and value not in public else value
+        is_free_text = value and field in FREE_TEXT and value not in public
+        return HIDDEN if is_free_text or _is_host_path(value, field) else value
     if isinstance(value, list):
         return [_filter(item, field, public) for item in value]
-    if not isinstance(value, dict) or field == "parameters":  # The agent has masked the parameters.
+    if not isinstance(value, dict):
         return value
     if field in NAMED_STRINGS or field in ("nodes", "copies"):
         return {
@@ -107,7 +113,21 @@ def _filter(value: Any, field: str, public: AbstractSet[str]) -> Any:
     return shown
 
 
+def _is_host_path(value: Any, field: str) -> bool:
+    return field in _NAME_OR_PATH and isinstance(value, str) and value.startswith("/")
+
+
+def _hide_locations(parameters: dict[str, dict[str, str]]) -> dict[str, dict[str, str]]:
+    """Hide the paths among each node's parameters. The agent has already masked the possible secrets."""
+    return {
+        node: {key: HIDDEN if _LOCATION.search(text) else text for key, text in values.items()}
+        for node, values in parameters.items()
+    }
+
+
 def _filter_phrase(value: Any, placeholder: str) -> Any:
+    if _is_host_path(value, placeholder):
+        return HIDDEN
     if isinstance(value, dict) and value.get("id") in _PRIVATE_PHRASES:
         return {key: item if key in ("id", "node") else HIDDEN for key, item in value.items()}
     if isinstance(value, dict):

@@ -19,6 +19,7 @@ import msgspec
 from agent.api.reports import ConsoleUser
 from agent.api.transport import passwords
 from agent.api.transport.responses import HttpError
+from agent.core.text.phrases import message
 
 MAX_FAILURES, FAILURE_WINDOW_S = 5, 60.0
 MAX_CONCURRENT_CHECKS = 2
@@ -49,9 +50,7 @@ class LoginLimiter:
         self._expire_failures()
         if len(self._failures.get(address, ())) == MAX_FAILURES:
             raise HttpError(
-                429,
-                f"too many failed sign-in attempts from this address ({MAX_FAILURES} within a minute)",
-                "wait a minute and try again",
+                429, message("sign-in-blocked", number=MAX_FAILURES), message("sign-in-blocked-hint")
             )
         user = next((candidate for candidate in users if candidate.name == credentials.user), None)
         password_hash = user.password if user is not None else passwords.DUMMY_HASH
@@ -61,11 +60,7 @@ class LoginLimiter:
                 passwords.verify_password, credentials.password[:MAX_PASSWORD_LENGTH], password_hash
             )
         if user is None or not matches:
-            raise HttpError(
-                401,
-                "incorrect user name or password",
-                "to sign in without a password, run `kage console` on a node",
-            )
+            raise HttpError(401, message("sign-in-wrong"), message("sign-in-wrong-hint"))
         self._failures[address].pop()  # The attempt was counted as a failure in advance, but it succeeded.
         return user
 

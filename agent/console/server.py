@@ -54,6 +54,7 @@ from agent.console.live import EventBroadcaster
 from agent.console.login import Credentials, LoginLimiter
 from agent.console.ports import HOST, console_port
 from agent.console.upstream import SETTINGS, Upstream
+from agent.core.text.phrases import Phrase, message
 from agent.decoding import decode_json
 from agent.system.files.pem import openssl_path
 from agent.system.processes import procfs
@@ -64,7 +65,7 @@ MAX_SETTINGS_AGE_S = 2.0  # A request or an open stream triggers an earlier refr
 SETTINGS_WAIT_S = 1.0  # If the agent is slower than this, a request is authorized with the previous settings.
 CERTIFICATE_INTERVAL_S = 60.0
 STATIC = Path(__file__).with_name("static")
-_NEW_LINK_HINT = "run `kage console` to get a new sign-in link"
+_NEW_LINK_HINT = message("link-hint")
 
 _log = logging.getLogger(__name__)
 
@@ -249,16 +250,12 @@ class Console:
             return self._session_response(tokens.issue_for_user("session", user, right=admin_token))
         link = self._verify(request, "link")
         if link.node != self._settings.node:
-            raise HttpError(
-                401, f"this sign-in link is valid only for the console of {link.node}", _NEW_LINK_HINT
-            )
+            raise HttpError(401, message("link-of-other-node", node=link.node), _NEW_LINK_HINT)
+        if link.id in self._used_links:
+            raise HttpError(401, message("link-used"), _NEW_LINK_HINT)
         # Used links are tracked only in memory, so a link older than this process may have been used.
-        if link.id in self._used_links or link.issued_at < self._started_at:
-            raise HttpError(
-                401,
-                "this sign-in link has already been used, or was created before the console restarted",
-                _NEW_LINK_HINT,
-            )
+        if link.issued_at < self._started_at:
+            raise HttpError(401, message("link-before-restart"), _NEW_LINK_HINT)
         now = time.time()
         self._used_links = {id_: until for id_, until in self._used_links.items() if until > now} | {
             link.id: link.until
@@ -387,20 +384,14 @@ class Console:
         try:
             report = await asyncio.to_thread(filter_report, bytes(response.body))
         except msgspec.DecodeError as error:
-            raise HttpError(
-                502,
-                "the agent on this console's node sent no valid report",
-                "use the console of another node",
-            ) from error
+            raise HttpError(502, message("console-report-invalid"), message("console-other-hint")) from error
         return Response(report, response.status_code, media_type="application/json")
 
     async def _forward(self, method: str, target: str, body: bytes, *, user: str, bearer: str) -> Response:
         try:
             response = await self._agent.request(method, target, body, admin_token=bearer, user=user)
         except (OSError, TimeoutError) as error:
-            raise HttpError(
-                502, "the agent on this console's node is not responding", "use the console of another node"
-            ) from error
+            raise HttpError(502, message("console-agent-silent"), message("console-other-hint")) from error
         return Response(response.body, response.status, media_type="application/json")
 
     async def _read_authorized(
@@ -421,24 +412,20 @@ class Console:
         token = self._verify(request, "session")
         if tokens.ROLES.index(token.role) < tokens.ROLES.index(role):
             raise HttpError(
-                403,
-                f"the {token.role} role is not permitted to perform this action",
-                f"sign in with the {role} role",
+                403, message("role-lacking", role=token.role), message("role-lacking-hint", role=role)
             )
         return token
 
     def _verify(self, request: Request, kind: tokens.Kind) -> Token:
         """Return the token of a request. Raise HttpError if it is missing, invalid or revoked."""
         settings = self._settings
-        token = tokens.bearer_token(request.headers.get("authorization", ""), kind, settings.secrets)
+        authorization = request.headers.get("authorization", "")
+        token = tokens.bearer_token(authorization, kind, settings.secrets)
         if token is None:
-            raise HttpError(
-                401,
-                "not signed in, or the sign-in has expired",
-                "run `kage console` on a node to get a sign-in link",
-            )
+            has_expired = tokens.has_expired(authorization, kind, settings.secrets)
+            raise HttpError(401, _describe_invalid(kind, has_expired=has_expired), _NEW_LINK_HINT)
         if reason := tokens.revocation_reason(token, self._users(), settings.signed_out):
-            raise HttpError(401, reason, "sign in again")
+            raise HttpError(401, reason, message("session-hint"))
         return token
 
     def _users(self) -> Sequence[ConsoleUser]:
@@ -446,6 +433,14 @@ class Console:
 
     def _console_urls(self) -> dict[str, str]:
         return {node: console_url(self._settings, node) for node in self._settings.nodes}
+
+
+def _describe_invalid(kind: tokens.Kind, *, has_expired: bool) -> Phrase:
+    if kind != "link":
+        return message("session-expired" if has_expired else "session-invalid")
+    if has_expired:
+        return message("link-expired", minutes=tokens.LINK_LIFETIME_S // 60)
+    return message("link-invalid")
 
 
 class _SecurityHeaders:

@@ -20,6 +20,7 @@ from agent.api.guest_view import FREE_TEXT, HIDDEN, NAMED_STRINGS, filter_report
 from agent.api.reports.balancers import PoolReport
 from agent.api.reports.causes import Cause
 from agent.api.reports.condition_view import ConditionView
+from agent.api.reports.filesystem_view import FilesystemView
 from agent.api.reports.mirrors import MirrorReport
 from agent.api.reports.pools import PoolShown
 from agent.api.reports.topology import TopologyReport
@@ -146,11 +147,12 @@ def test_check_output_of_backend_is_hidden_in_problem_and_headline() -> None:
         message("store-set-aside", path=f"/{MARKER}", name=f"{MARKER}.damaged", why="it is empty"),
     ],
 )
-def test_path_and_use_of_filesystem_are_hidden_in_event_and_incident(phrase: Phrase) -> None:
+def test_path_of_filesystem_is_hidden_in_event_and_incident(phrase: Phrase) -> None:
     incident = message("clauses", clauses=[message("incident-not-running"), phrase])
     for sent in (phrase, incident):
         shown = as_guest({"text": i18n.in_english(sent), "phrase": sent})
-        assert not re.search(f"{MARKER}|12|97", str(shown))
+        assert MARKER not in str(shown)
+        assert ("97 %" in shown["text"]) == ("percent" in phrase)
         assert i18n.texts("ja").render(shown["phrase"], "unreadable") != "unreadable"
 
 
@@ -162,11 +164,26 @@ def test_cause_and_advice_of_incident_are_hidden_in_every_language() -> None:
     assert MARKER not in str(shown)
 
 
-def test_condition_about_free_space_is_withheld() -> None:
+def test_condition_about_free_space_has_no_mount_point() -> None:
     low = ConditionView(node="a", kind=Kind.SPACE_LOW.value, subject=f"/{MARKER}", text="low")
     other = ConditionView(node="a", kind=Kind.RESTART_DUE.value, subject="app", text="due")
     shown = as_guest({"conditions": [low, other]})
-    assert [view["subject"] for view in shown["conditions"]] == ["app"]
+    assert [view["subject"] for view in shown["conditions"]] == [HIDDEN, "app"]
+
+
+def test_filesystem_has_its_percentage_but_no_path() -> None:
+    sizes = {"size_bytes": 100, "used_bytes": 97, "free_bytes": 3, "used_percent": 97}
+    view = msgspec.convert({"path": f"/{MARKER}", "node": "a", "measured_time": 1, **sizes}, FilesystemView)
+    (shown,) = as_guest(msgspec.structs.replace(BALANCED, filesystems=[view]))["filesystems"]
+    assert (shown["path"], shown["used_percent"]) == (HIDDEN, 97)
+
+
+def test_paths_are_hidden_in_parameters_and_disks_but_names_and_networks_are_not() -> None:
+    paths = {"device": '"UUID=0a34"', "mount_point": '"/mnt/a"', "exports": '["/srv 10.0.0.0/8"]'}
+    others = {"type": '"xfs"', "address": '"10.0.0.5/24"', "path": '"eni-1"'}
+    shown = as_guest({"parameters": {"a": paths | others}, "disk": {"path": "/dev/xvdf"}, "path": "eni-1"})
+    assert shown["parameters"]["a"] == dict.fromkeys(paths, HIDDEN) | others
+    assert (shown["disk"]["path"], shown["path"]) == (HIDDEN, "eni-1")
 
 
 def test_causes_are_withheld_with_all_their_values() -> None:

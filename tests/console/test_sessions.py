@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from contextlib import closing
 from typing import Any
@@ -12,7 +13,9 @@ from msgspec import structs
 
 from agent.api.transport import passwords, tokens
 from agent.console.upstream import Upstream
-from tests.console.browser_pages import open_page
+from agent.core.text.phrases import message
+from agent.i18n import texts
+from tests.console.browser_pages import ConsolePage, open_page
 from tests.console.conftest import ADMINISTRATOR, OPERATOR, PASSWORD, SECRET, Node, TlsNode
 from tests.console.http_requests import console_request
 from tests.support.waiting import wait_until
@@ -109,6 +112,7 @@ def test_page_of_ended_session_reports_no_connection_failure(node: Node, browser
     page.get_by_role("heading", name="Sign in").wait_for()
     assert page.locator("header .connection, header .user, header nav").count() == 0
     assert (page.text_content("#say"), page.title()) == ("", "Kagemusha")
+    assert "this session was signed out" in page.get_by_role("alert").inner_text()
     page.close()
 
 
@@ -119,3 +123,52 @@ def test_sign_out_without_agent_is_reported_as_unconfirmed(node: Node, browser: 
     page.get_by_role("button", name="Sign out").click()
     page.get_by_text("did not confirm the sign-out").wait_for()
     page.close()
+
+
+@pytest.mark.parametrize("language", ["en", "ja"])
+def test_rejected_link_gives_its_reason_and_keeps_the_session(
+    node: Node, browser: Any, language: str
+) -> None:
+    used, fresh = node.link(), tokens.issue_token("link", "m.sato", "operator", node="db-01")
+    assert console_request(node, "POST", "/v1/session", used).status == 200
+    expired, misdirected = structs.replace(fresh, until=time.time()), structs.replace(fresh, node="db-02")
+    reasons = [
+        (used, message("link-used")),
+        (tokens.encode_token(fresh, b"the key of another cluster"), message("link-invalid")),
+        (tokens.encode_token(expired, SECRET), message("link-expired", minutes=5)),
+        (f"{node.link()[:50]}…", message("link-invalid")),
+        (tokens.encode_token(misdirected, SECRET), message("link-of-other-node", node="db-02")),
+    ]
+    page = open_page(browser, f"{node.url}/#token={used}", locale=language)
+    page.get_by_role("alert").get_by_text("kage console").wait_for()
+    page.goto(f"{node.url}/#token={node.link('guest')}")
+    page.wait_for_selector("#headline")
+    assert page.get_by_role("alert").count() == 0
+    for link, reason in reasons:
+        page.goto(f"{node.url}/#token={link}")
+        page.get_by_role("alert").get_by_text(texts(language).render(reason)).wait_for()
+        assert texts(language).page["guest"] in page.inner_text("header .user")
+        assert "token" not in page.url
+    page.close()
+
+
+def test_sign_out_overrides_link_whose_response_is_outstanding(node: Node, browser: Any) -> None:
+    page, held = ConsolePage(browser, node, "guest").page, list[Any]()
+    page.route("**/v1/session", lambda route: held.append(route))  # noqa: PLW0108 (needs a Python function)
+    with page.expect_request("**/v1/session"):
+        page.goto(f"{node.url}/#token={node.link()}")
+    page.get_by_role("button", name="Sign out").click()
+    page.get_by_role("heading", name="Sign in").wait_for()
+    with page.expect_request_finished(lambda request: request.url.endswith("/v1/session")):
+        held[0].continue_()
+    page.reload()
+    page.get_by_role("heading", name="Sign in").wait_for()
+    page.close()
+
+
+def test_name_of_a_builtin_property_opens_the_overview(node: Node, browser: Any) -> None:
+    window = ConsolePage(browser, node)
+    window.go_to("nodes")
+    window.page.goto(f"{node.url}/#/constructor")
+    window.page.wait_for_selector("#headline")
+    window.page.close()

@@ -13,7 +13,9 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 
 from agent.api.reports import AnswerReport
+from agent.core.text.phrases import Phrase, Text, message
 from agent.decoding import decode_json
+from agent.i18n import in_english
 
 T = TypeVar("T")
 
@@ -26,9 +28,12 @@ MAX_EVENT_ID = 2**63 - 1  # The largest integer that the event store can hold.
 class HttpError(Exception):
     """An error response to a request, with an HTTP status, a description and a suggested next step."""
 
-    def __init__(self, status: int, error: str, hint: str = "") -> None:
-        super().__init__(error)
-        self.status, self.error, self.hint = status, error, hint
+    def __init__(self, status: int, error: Text, hint: Text = "") -> None:
+        super().__init__(in_english(error))
+        self.status, self.error, self.hint = status, in_english(error), in_english(hint)
+        self.phrase: Phrase | None = None  # The translatable form of the error and its hint.
+        if not isinstance(error, str):
+            self.phrase = message("lines", first=error, rest=hint) if hint else error
 
 
 async def read_body(request: Request, max_bytes: int = MAX_BODY_BYTES) -> bytes:
@@ -72,6 +77,8 @@ def _error_response(status: int, error: str, hint: str = "") -> Response:
 async def on_http_error(_request: Request, exc: Exception) -> Response:
     """Convert an `HttpError` raised by an endpoint to a JSON error response."""
     assert isinstance(exc, HttpError)
+    if exc.phrase is not None:
+        return to_json({"error": exc.error, "hint": exc.hint, "phrase": exc.phrase}, exc.status)
     return _error_response(exc.status, exc.error, exc.hint)
 
 

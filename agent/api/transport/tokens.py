@@ -24,6 +24,7 @@ from typing import Literal, get_args
 import msgspec
 
 from agent.api.reports import ConsoleUser
+from agent.core.text.phrases import Phrase, message
 from agent.decoding import decode_json
 
 # Lifetime of a sign-in link from `kage console`. A link works once, and only on the node that printed it.
@@ -84,16 +85,18 @@ def issue_for_user(kind: Kind, user: ConsoleUser, *, right: str = "") -> Token:
     return msgspec.structs.replace(token, credential=_fingerprint(user))
 
 
-def revocation_reason(token: Token, users: Iterable[ConsoleUser], signed_out: Collection[str]) -> str:
-    """Return why a correctly signed token is no longer valid, or "" if it is still valid."""
+def revocation_reason(
+    token: Token, users: Iterable[ConsoleUser], signed_out: Collection[str]
+) -> Phrase | None:
+    """Return why a correctly signed token is no longer valid, or None if it is still valid."""
     if token.id in signed_out:
-        return "this session was signed out"
+        return message("session-signed-out")
     if token.by_password and not any(
         (user.name, user.role) == (token.user, token.role) and _fingerprint(user) == token.credential
         for user in users
     ):
-        return f"the user {token.user} was removed, or now has a different role or password"
-    return ""
+        return message("session-user-changed", user=token.user)
+    return None
 
 
 def _fingerprint(user: ConsoleUser) -> str:
@@ -119,6 +122,17 @@ def verify_token(text: str, accepted: Sequence[bytes]) -> Token | None:
 
     Return None otherwise.
     """
+    token = _decode_signed(text, accepted)
+    return token if token is not None and time.time() < token.until else None
+
+
+def has_expired(authorization: str, kind: Kind, hex_secrets: Iterable[str]) -> bool:
+    """Return whether an Authorization header has a correctly signed token of `kind` that has expired."""
+    token = _decode_signed(authorization.partition(" ")[2], [bytes.fromhex(secret) for secret in hex_secrets])
+    return token is not None and token.kind == kind and time.time() >= token.until
+
+
+def _decode_signed(text: str, accepted: Sequence[bytes]) -> Token | None:
     if len(text) > MAX_TOKEN_LENGTH or not re.fullmatch(r"[\w-]*", text, re.ASCII):
         return None
     try:
@@ -128,5 +142,4 @@ def verify_token(text: str, accepted: Sequence[bytes]) -> Token | None:
     signature, body = signed[:32], signed[32:]
     if not any(hmac.compare_digest(signature, hmac.digest(secret, body, "sha256")) for secret in accepted):
         return None
-    token = decode_json(body, type=Token)
-    return token if time.time() < token.until else None
+    return decode_json(body, type=Token)

@@ -18,7 +18,7 @@ let latestRequest = 0;
 async function refresh(model) {
   const request = ++latestRequest;
   const reports = await fetchReport(model, "/v1/protection");
-  if (request !== latestRequest) return;
+  if (request !== latestRequest || !model.status) return;
   const merge = ({ name }) => [name, reports[name]?.error === "" ? reports[name] : { runs: model.runs?.[name]?.runs ?? [], error: reports[name]?.error ?? reports.error }];
   model.set({ runs: Object.fromEntries(model.status.nodes.map(merge)) });
 }

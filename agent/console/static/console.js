@@ -10,10 +10,10 @@ import { Overview } from "./overview.js";
 import { Pools, hasPools } from "./pools.js";
 import { Data, History, Nodes } from "./screens.js";
 import { resetTab, updateTab, shape } from "./shapes.js";
-import { SignIn, SignOut, loadSession } from "./sign-in.js";
+import { SessionError, SignIn, SignOut, redeemLink } from "./sign-in.js";
 import { DAY_S } from "./strip.js";
 import { Topology } from "./topology.js";
-import { LANGUAGES, initialLanguage, duration, loadLanguage, t, catalogue } from "./words.js";
+import { LANGUAGES, initialLanguage, duration, loadLanguage, responseText, t, catalogue } from "./words.js";
 
 const SCREENS = { overview: Overview, topology: Topology, history: History, data: Data, pools: Pools, nodes: Nodes, applications: Applications, configuration: Build };
 // The reports that each screen polls in addition to the streamed status.
@@ -28,16 +28,34 @@ const MIRROR_PEER_TIMEOUT_MS = 1500; // A dead node must not delay the reports o
 const MAX_MIRROR_AGE_MS = 5000;
 
 let clearResultTimer;
+/** Return the part of the model that belongs to one session. */
+const sessionState = () => ({
+  live: null, sessionError: null, topologyReports: {}, service: null, events: [], availability: null, timelines: [], drills: [], mirrors: null, mirrorsAt: 0, pools: null, instances: null, tasks: [],
+  hosts: null, runs: null, planId: null, onlyProblems: false, zoom: null, dialog: null, result: "", done: null,
+});
 const model = {
-  live: null, screen: "overview", service: null, events: [], availability: null, timelines: [], drills: [], mirrors: null, mirrorsAt: 0, pools: null, instances: null, tasks: [],
-  draft: null, hosts: null, runs: null, planId: null, onlyProblems: false, zoom: null, dialog: null, result: "", done: null,
+  ...sessionState(),
+  screen: "overview",
+  draft: null, // It outlasts a session that expires, so that its author can sign in again and apply it.
   get status() { return this.live?.status; },
-  get signedOut() { return this.live?.signedOut ?? false; },
   get stale() { return this.live?.stale ?? false; },
   get mirrorsOutdated() { return performance.now() - this.mirrorsAt > MAX_MIRROR_AGE_MS; },
-  get canOperate() { return this.live.session.role !== "guest"; },
-  get isAdmin() { return this.live.session.role === "administrator"; },
+  get canOperate() { return (this.live?.session.role ?? "guest") !== "guest"; },
+  get isAdmin() { return this.live?.session.role === "administrator"; },
   set(changes) { Object.assign(this, changes); draw(); },
+  /** Replace the current session. If the user and the role are the same, the page stays as it is. */
+  startSession(session) {
+    const isRenewal = this.live?.isClosed === false && ["user", "role"].every((key) => this.live.session[key] === session[key]);
+    if (isRenewal) this.live.session = session;
+    else { this.endSession(); connect(session); }
+    sessionStorage.setItem("session", JSON.stringify(session));
+    this.set({ sessionError: null });
+  },
+  endSession(changes) {
+    this.live?.close();
+    sessionStorage.removeItem("session");
+    this.set({ ...sessionState(), ...changes });
+  },
   showService(service) { this.set({ service }); refreshAvailability(); },
   /** Send a command and show the response for 15 s, or until the predicate `done` is true for a new status.
    * A command that gets no response is not retried, because it may already have started. */
@@ -47,7 +65,7 @@ const model = {
     try {
       const response = await this.live.request(target, body, timeoutMs, avoidNode);
       const result = await response.json();
-      this.showResult(result.text ?? `${result.error}. ${result.hint}`, response.ok ? done : null);
+      this.showResult(responseText(result), response.ok ? done : null);
       return result;
     } catch {
       this.showResult(t("unanswered"));
@@ -62,7 +80,7 @@ const model = {
 };
 
 function Header() {
-  const { live, status, stale } = model.signedOut ? {} : model;
+  const { live, status, stale } = model;
   const other = catalogue.language === "en" ? "ja" : "en";
   const switchLanguage = async () => { localStorage.setItem("language", other); await loadLanguage(other); draw(); };
   return html`<header class="top"><div class="wide"><a class="brand" href="#/"><svg viewBox="0 0 25 16" aria-hidden="true"><circle cx="17" cy="8" r="6.9" fill="none" stroke="currentColor" stroke-width="1.7"/><circle cx="8" cy="8" r="7.8" fill="currentColor"/></svg>${status?.cluster ?? "Kagemusha"}</a>
@@ -70,21 +88,21 @@ function Header() {
     <p class="connection">${stale ? html`<span class="osf">${shape("osf")}${t("silent-for", { length: duration(live.silentMs()) })}</span>` : html`${shape("isp")}${t("live", { node: status.node })}`}</p>`}
     <button type="button" class="plain" lang=${other} onClick=${switchLanguage}>${LANGUAGES[other]}</button>
     ${live && html`<p class="user">${live.session.user}${t("comma")}${t(live.session.role)}</p>`}
-    ${live && html`<${SignOut} live=${live} />`}</div></header>`;
+    ${live && html`<${SignOut} model=${model} />`}</div></header>`;
 }
 
 function Page() {
   const Screen = SCREENS[model.screen];
-  const ready = model.status && !model.signedOut;
+  const ready = Boolean(model.status);
   return html`<a class="skip" href="#main" onClick=${(event) => { event.preventDefault(); document.getElementById("main").focus(); }}>${t("skip")}</a><${Header} />
-    <main id="main" tabindex="-1"><div class="wide">${ready ? html`<${Screen} model=${model} />` : model.live && !model.signedOut ? html`<h1 class="screen">${t("asking")}</h1>` : html`<${SignIn} />`}</div></main>
+    <main id="main" tabindex="-1"><div class="wide">${model.live && html`<${SessionError} model=${model} />`}${ready ? html`<${Screen} model=${model} />` : model.live ? html`<h1 class="screen">${t("asking")}</h1>` : html`<${SignIn} model=${model} />`}</div></main>
     ${ready && model.dialog && html`<${model.dialog.Box} key="dialog" model=${model} ...${model.dialog} />`}`;
 }
 
 let announced = "";
 function draw() {
   if (model.status && model.done?.(model.status)) Object.assign(model, { result: "", done: null });
-  if (model.status && !model.signedOut) {
+  if (model.status) {
     const { hierarchies } = model.status;
     const worst = worstSummary(model.status);
     const shown = hierarchies.find((hierarchy) => hierarchy.name === model.service) ?? hierarchies[0];
@@ -93,7 +111,7 @@ function draw() {
     document.body.className = `tone-${model.stale || !shown ? "unknown" : summary(model.status, shown).tone}${model.stale ? " stale" : ""}`;
     updateTab(tone, text);
     if (announced !== text) document.getElementById("say").textContent = announced = text;
-  } else if (model.signedOut) {
+  } else {
     document.body.className = document.getElementById("say").textContent = announced = "";
     resetTab();
   }
@@ -128,7 +146,7 @@ function refreshHistory() {
 let isFetchingMirrors = false;
 /** Reload the mirror reports. Only one request runs at a time, so an older report never replaces a newer one. */
 async function refreshMirrors() {
-  if (!model.status || model.stale || model.signedOut || document.hidden || isFetchingMirrors || !MIRROR_SCREENS.has(model.screen)) return;
+  if (!model.status || model.stale || document.hidden || isFetchingMirrors || !MIRROR_SCREENS.has(model.screen)) return;
   isFetchingMirrors = true;
   const hasMirrors = model.status.hierarchies.some(({ resources }) => resources.some(({ replicated }) => replicated));
   const mirrors = hasMirrors ? await fetchReport(`/v1/mirrors?peer_timeout_ms=${MIRROR_PEER_TIMEOUT_MS}`).catch(() => null) : [];
@@ -136,7 +154,7 @@ async function refreshMirrors() {
   if (mirrors) model.set({ mirrors, mirrorsAt: performance.now() });
 }
 function refreshScreenReports() {
-  if (!model.status || model.stale || model.signedOut) return;
+  if (!model.status || model.stale) return;
   for (const name of SCREEN_REPORTS[model.screen] ?? []) {
     fetchReport(`/v1/${name}`).then((report) => model.set({ [name]: report.tasks ?? report }), () => { /* The next poll retries. */ });
   }
@@ -149,8 +167,9 @@ function refreshReports() {
 function connect(session) {
   let source = null;
   let services = "";
-  model.live = new Live(session, (kind) => {
-    if (kind === "signed-out") sessionStorage.removeItem("session");
+  const live = new Live(session, (kind) => {
+    if (live !== model.live) return;
+    if (kind === "signed-out") return model.endSession({ sessionError: live.rejection });
     // The page opens at the worst fault, and never changes its hierarchy while the user may be about to click.
     if (kind === "status") model.service ??= worstHierarchy(model.status) ?? model.status.hierarchies[0]?.name;
     // The stream carries only this node's events, so the history is also refreshed whenever a service's state changes.
@@ -161,21 +180,24 @@ function connect(session) {
     source = model.live.source;
     draw();
   });
-  model.live.run();
-  setInterval(() => { if (model.stale) draw(); }, 1000); // While connected, the stream's keepalives trigger these redraws.
-  setInterval(refreshScreenReports, POLL_INTERVAL_MS);
-  setInterval(refreshMirrors, MIRROR_POLL_INTERVAL_MS);
-  setInterval(() => { if (!model.stale && !model.signedOut && !document.hidden) refreshHistory(); }, HISTORY_POLL_INTERVAL_MS);
+  model.live = live;
+  live.run();
 }
 
 function route() {
   const screen = location.hash.slice(2);
-  model.set({ screen: screen in SCREENS ? screen : "overview" });
+  model.set({ screen: Object.hasOwn(SCREENS, screen) ? screen : "overview" });
   refreshReports();
 }
 
-const [storedSession] = await Promise.all([loadSession(), loadLanguage(initialLanguage())]);
-if (storedSession) connect(storedSession);
-addEventListener("hashchange", route);
-addEventListener("beforeunload", (event) => { if (hasDraft(model) && !model.signedOut) event.preventDefault(); });
+await loadLanguage(initialLanguage());
+const storedSession = JSON.parse(sessionStorage.getItem("session"));
+await redeemLink(model);
+if (storedSession && !model.live) connect(storedSession);
+addEventListener("hashchange", () => { redeemLink(model); route(); });
+setInterval(() => { if (model.stale) draw(); }, 1000); // While connected, the stream's keepalives trigger these redraws.
+setInterval(refreshScreenReports, POLL_INTERVAL_MS);
+setInterval(refreshMirrors, MIRROR_POLL_INTERVAL_MS);
+setInterval(() => { if (model.status && !model.stale && !document.hidden) refreshHistory(); }, HISTORY_POLL_INTERVAL_MS);
+addEventListener("beforeunload", (event) => { if (hasDraft(model)) event.preventDefault(); });
 route();

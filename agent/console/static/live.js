@@ -37,9 +37,13 @@ export class Live {
     this.status = null;
     this.lastMessageAt = performance.now(); // The arrival time of the last message.
     this.source = null; // The node whose stream is being followed.
-    this.signedOut = false; // Set when a console has rejected the session.
-    this.events = []; // The events received since the page was opened.
+    this.rejection = null; // The response with which a console has rejected the session.
   }
+
+  #closed = new AbortController();
+  get isClosed() { return this.#closed.signal.aborted; }
+  /** End the stream and all reads, so that nothing more of this session reaches the page. */
+  close() { this.#closed.abort(); }
 
   /** Return the current time on the cluster's clock, in seconds since the epoch. */
   now() { return this.status ? this.status.time + (performance.now() - this.statusAt) / 1000 : Date.now() / 1000; }
@@ -55,14 +59,14 @@ export class Live {
       method: body === undefined ? "GET" : "POST",
       body: body && JSON.stringify(body),
       headers: this.headers(),
-      signal: AbortSignal.timeout(timeoutMs),
+      signal: AbortSignal.any([AbortSignal.timeout(timeoutMs), ...(body === undefined ? [this.#closed.signal] : [])]),
     });
   }
   headers() { return { Authorization: `Bearer ${this.session.token}` }; }
   address(node) { return node === this.session.node ? "" : this.session.consoles[node]; }
 
   async run() {
-    while (!this.signedOut) {
+    while (!this.isClosed) {
       const connection = await this.#connectToAny();
       if (connection) await this.#follow(connection);
       else await sleep(RETRY_DELAY_MS);
@@ -87,8 +91,12 @@ export class Live {
   async #connect(attempt) {
     if (!this.status && attempt.node !== this.session.node) await sleep(SILENCE_TIMEOUT_MS); // Prefer the node that served this page.
     attempt.abort.signal.throwIfAborted();
-    const response = await fetch(`${this.address(attempt.node)}/v1/stream`, { headers: this.headers(), signal: attempt.abort.signal });
-    if (response.status === 401) { this.signedOut = true; this.onChange("signed-out"); }
+    const response = await fetch(`${this.address(attempt.node)}/v1/stream`, { headers: this.headers(), signal: AbortSignal.any([attempt.abort.signal, this.#closed.signal]) });
+    if (response.status === 401) {
+      this.rejection = await response.json();
+      this.close();
+      this.onChange("signed-out");
+    }
     if (!response.ok) throw new Error(response.statusText);
     const timer = setTimeout(() => attempt.abort.abort(), 2 * SILENCE_TIMEOUT_MS);
     attempt.messages = messages(response.body.getReader());
@@ -127,7 +135,6 @@ export class Live {
   #handleMessage({ kind, data }) {
     this.lastMessageAt = performance.now();
     if (kind === "status") { this.status = data; this.statusAt = this.lastMessageAt; }
-    if (kind === "event") this.events.push(data);
     this.onChange(kind);
   }
 }

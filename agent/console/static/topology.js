@@ -21,8 +21,6 @@ const MAX_FAULTS = 4; // Beyond this number, only the services that are down or 
 const MAX_CHILDREN = 8; // Beyond this number, only the children that are not healthy are drawn until the user expands the list.
 const DENSE_FROM_NODES = 7;
 
-const reports = {}; // The latest response to each report, with its arrival time.
-
 /** Poll the reports that the status lacks, and poll at once when a node or an owner changes. */
 function usePolling(model) {
   const { status } = model;
@@ -37,7 +35,7 @@ function usePolling(model) {
         if (!model.stale && !document.hidden) {
           const report = await model.live.request(`/v1/${name}`).then((response) => (response.ok ? response.json() : null)).catch(() => null);
           if (!isActive) return;
-          if (report) reports[name] = { report, at: performance.now() };
+          if (report) model.topologyReports[name] = { report, at: performance.now() };
           model.set({});
         }
         await new Promise((done) => setTimeout(done, POLL_INTERVAL_MS));
@@ -48,8 +46,8 @@ function usePolling(model) {
 }
 
 /** Build the topology from the current reports. A report that has not been refreshed is no longer evidence. */
-function currentTopology({ status, stale, mirrors, mirrorsOutdated }) {
-  const recent = Object.entries(reports).filter(([, { at }]) => stale || performance.now() - at < MAX_REPORT_AGE_MS);
+function currentTopology({ status, stale, mirrors, mirrorsOutdated, topologyReports }) {
+  const recent = Object.entries(topologyReports).filter(([, { at }]) => stale || performance.now() - at < MAX_REPORT_AGE_MS);
   return buildTopology({ status, stale, mirrors, mirrorsOutdated, ...Object.fromEntries(recent.map(([name, { report }]) => [name, report])) });
 }
 

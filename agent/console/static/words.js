@@ -48,6 +48,8 @@ export function eventText(event) {
   }
   return { lang: "en", text: event.text };
 }
+/** Return the result of a command, or an error and its hint, with one statement on each line. */
+export const responseText = ({ text, error, hint, phrase }) => eventText({ phrase, text: text ?? [error, hint].filter(Boolean).join("\n") }).text;
 /** Return a line of a run's record with its language. It starts with a capital unless it starts with a name. */
 export function sentence(line) {
   const { lang, text } = eventText(line);

@@ -19,6 +19,7 @@ from starlette.responses import Response
 from agent.api.reports import AnswerReport, ConsoleUser
 from agent.api.transport import passwords, tokens
 from agent.api.transport.responses import HttpError, decode, read_body, to_json
+from agent.core.text.phrases import message
 from agent.server.backend.sign_outs import MAX_REVOKED_PER_USER, SignOuts, TooManySignOutsError
 from agent.server.openapi import Endpoint, Operation, TimeoutWrapper, console_post
 from agent.server.views.facade import Facade
@@ -121,7 +122,7 @@ class AdminAuth:
         if token is None:
             raise HttpError(403, "this operation requires a valid admin token", "sign in as an administrator")
         if reason := tokens.revocation_reason(token, self._administrators(), signed_out):
-            raise HttpError(403, reason, "sign in again")
+            raise HttpError(403, reason, message("session-hint"))
 
     def _administrators(self) -> list[ConsoleUser]:
         web = self._reports.console().web
