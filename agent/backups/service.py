@@ -24,6 +24,7 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from agent.api.reports.backup_view import Backup, BackupState
+from agent.backups.peer_lists import BACKUP_LISTS, BackupList, collect_newest
 from agent.config.tables import BackupTable
 from agent.core.effects import Kind
 from agent.core.enums import Phase
@@ -116,6 +117,7 @@ class _Progress:
     duties: _Duties | None = None
     next_pass: float = 0.0
     backups: dict[Step, list[Backup]] = field(default_factory=dict)
+    listed_times: dict[Step, float] = field(default_factory=dict)  # When each of those lists was read.
     failures: Counter[Step] = field(default_factory=Counter)  # The errors since the last success.
     next_test: float = 0.0
     test_error: str = ""
@@ -127,11 +129,25 @@ class BackupSchedule:
     def __init__(self, context: ServiceContext, run_program: Callable[..., Awaitable[str]]) -> None:
         self._context, self._run_program = context, run_program
         self._progress = dict[HierarchyId, _Progress]()
+        context.rpc.register(BACKUP_LISTS, self._describe_lists)
 
     def backups(self) -> list[Backup]:
         """Return the backups and copies of the scheduled hierarchies, as of their last passes."""
         return [
             item for known in self._progress.values() for items in known.backups.values() for item in items
+        ]
+
+    async def cluster_backups(self) -> list[Backup]:
+        """Return the backups and copies of the scheduled hierarchies, as of the last passes of any node."""
+        return await collect_newest(self._context, await self._describe_lists())
+
+    async def _describe_lists(self, _request: None = None) -> list[BackupList]:
+        now = self._context.clock.time()
+        return [
+            BackupList(hierarchy=name, step=step, age_s=now - known.listed_times[step], backups=backups)
+            for name, known in self._progress.items()
+            for step, backups in known.backups.items()
+            if step in known.listed_times
         ]
 
     async def run(self, socket: Path) -> None:
@@ -202,6 +218,7 @@ class BackupSchedule:
         if reports_tests:
             self._report_test(name, schedule)
         now = self._context.clock.time()
+        progress.listed_times |= dict.fromkeys(report.backups, now)
         newest = {
             backup and backup.taken_time
             for backup in (newest_scheduled(found, "complete") for found in progress.backups.values())

@@ -38,7 +38,7 @@ def operations(backend: Backend, api: ClusterEndpoints) -> tuple[Operation, ...]
     guard: Guard = (lambda endpoint, _verbs=None: endpoint) if api.privileged else admin_auth.guard
 
     async def list_backups(_request: Request) -> Response:
-        return to_json(services.backups.backups())
+        return to_json(await services.backups.cluster_backups())
 
     return (
         *api.operations(),

@@ -127,7 +127,9 @@ class FakeAgent:
             drills=_Drills(self),
             config_files=_ConfigFiles(),
             hosts=_Hosts(),
-            backups=SimpleNamespace(backups=lambda: self.backups),
+            backups=SimpleNamespace(
+                backups=lambda: self.backups, cluster_backups=lambda: asyncio.sleep(0, self.backups)
+            ),
             sign_outs=_SignOuts(),
             **dict.fromkeys(
                 ("announcements", "collision_detector", "health", "planner", "topology")

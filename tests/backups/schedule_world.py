@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import msgspec
 
@@ -188,7 +189,7 @@ class World:
         )
         clock = FakeClock(self.loop.time, EPOCH)
         self.contexts[node] = make_context(
-            node, self.config, cluster=cluster, clock=clock, emit=lambda *_: None
+            node, self.config, cluster=cluster, clock=clock, emit=lambda *_: None, rpc=Mock()
         )
         service = backups.BackupSchedule(self.contexts[node], self._run_child)
         self._tasks[node] = self.loop.create_task(service.run(Path("/socket")))

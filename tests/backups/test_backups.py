@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
 
 from agent.api.reports.backup_view import Backup
 from agent.backups import service as backups
+from agent.backups.peer_lists import BackupList
 from agent.backups.service import BackupSchedule, PassReport
 from agent.config.errors import ConfigError
 from agent.config.load import parse
@@ -85,9 +87,11 @@ class Node:
             config,
             cluster=cluster,
             clock=clock,
+            rpc=Mock(),
             emit=lambda _, level, text: self.events.append(text["id"]),
         )
-        self.task = self.loop.create_task(BackupSchedule(self.context, self.child).run(Path("/socket")))
+        self.service = BackupSchedule(self.context, self.child)
+        self.task = self.loop.create_task(self.service.run(Path("/socket")))
 
     async def child(self, *argv, env):
         is_test = "--test" in argv
@@ -226,3 +230,19 @@ def test_schedule_follows_a_failover_and_its_alarm_does_not_prevent_one(monkeypa
 def test_invalid_schedule_is_rejected(text, problem):
     with pytest.raises(ConfigError, match=problem):
         parse(STORAGE + text, Path("cluster.toml"), kits())
+
+
+@pytest.mark.parametrize(("peer_age_s", "expected"), [(1, [0, 50]), (DAY_S, [0])])
+def test_standby_reports_the_most_recent_list_of_any_node(start, peer_age_s, expected):
+    standby = start("db-02")
+    standby.wait(600)
+    listed = BackupList(
+        hierarchy="groupware", step="backup", age_s=peer_age_s, backups=[backup(0), backup(50)]
+    )
+    standby.context.rpc.call_all = AsyncMock(return_value=({"db-01": [listed]}, {}))
+    found = standby.loop.run_until_complete(standby.service.cluster_backups())
+    assert found == [backup(taken_s) for taken_s in expected]
+    (method, serve), _ = standby.context.rpc.register.call_args
+    (own,) = method.response.decode(method.response.encode(standby.loop.run_until_complete(serve(None))))
+    assert own.backups == [backup(0)]
+    assert 1 < own.age_s <= 600

@@ -8,6 +8,7 @@ import asyncio
 import json
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -250,7 +251,7 @@ def test_agent_runs_a_pass_of_the_schedule_as_a_child_process(
     agent.config = lambda: config
 
     async def run_pass() -> tuple[str, str]:
-        schedule = BackupSchedule(make_context("db-01"), Runner(tmp_path / "output"))
+        schedule = BackupSchedule(make_context("db-01", rpc=Mock()), Runner(tmp_path / "output"))
         return await schedule._run(100, "agent.backups.schedule", socket_path, "groupware", "lead")
 
     output, error = asyncio.run(run_pass())

@@ -4,6 +4,7 @@ import { html, render } from "./vendor/htm-preact-3.1.1.js";
 import { Applications } from "./applications.js";
 import { Build, hasDraft } from "./build.js";
 import { worstHierarchy } from "./causes.js";
+import { Freshness } from "./freshness.js";
 import { summary, worstSummary } from "./health.js";
 import { Live } from "./live.js";
 import { Overview } from "./overview.js";
@@ -13,7 +14,7 @@ import { resetTab, updateTab, shape } from "./shapes.js";
 import { SessionError, SignIn, SignOut, redeemLink } from "./sign-in.js";
 import { DAY_S } from "./strip.js";
 import { Topology } from "./topology.js";
-import { LANGUAGES, initialLanguage, duration, loadLanguage, responseText, t, catalogue } from "./words.js";
+import { LANGUAGES, initialLanguage, duration, loadLanguages, responseText, setLanguage, t, catalogue } from "./words.js";
 
 const SCREENS = { overview: Overview, topology: Topology, history: History, data: Data, pools: Pools, nodes: Nodes, applications: Applications, configuration: Build };
 // The reports that each screen polls in addition to the streamed status.
@@ -82,10 +83,10 @@ const model = {
 function Header() {
   const { live, status, stale } = model;
   const other = catalogue.language === "en" ? "ja" : "en";
-  const switchLanguage = async () => { localStorage.setItem("language", other); await loadLanguage(other); draw(); };
+  const switchLanguage = () => { localStorage.setItem("language", other); setLanguage(other); draw(); };
   return html`<header class="top"><div class="wide"><a class="brand" href="#/"><svg viewBox="0 0 25 16" aria-hidden="true"><circle cx="17" cy="8" r="6.9" fill="none" stroke="currentColor" stroke-width="1.7"/><circle cx="8" cy="8" r="7.8" fill="currentColor"/></svg>${status?.cluster ?? "Kagemusha"}</a>
     ${status && html`<nav aria-label=${t("screens")}><ul>${Object.keys(SCREENS).filter((screen) => ({ pools: hasPools(model), applications: model.isAdmin, configuration: model.isAdmin }[screen] ?? true)).map((screen) => html`<li key=${screen}><a href="#/${screen}" aria-current=${screen === model.screen ? "page" : undefined}>${t(screen)}</a></li>`)}</ul></nav>
-    <p class="connection">${stale ? html`<span class="osf">${shape("osf")}${t("silent-for", { length: duration(live.silentMs()) })}</span>` : html`${shape("isp")}${t("live", { node: status.node })}`}</p>`}
+    <p class="connection">${stale ? html`<span class="osf">${shape("osf")}${t("silent-for", { length: duration(live.silentMs()) })}</span>` : html`${shape(live.lacksQuorum ? "isu" : "isp")}${t("live", { node: status.node })}`}</p>`}
     <button type="button" class="plain" lang=${other} onClick=${switchLanguage}>${LANGUAGES[other]}</button>
     ${live && html`<p class="user">${live.session.user}${t("comma")}${t(live.session.role)}</p>`}
     ${live && html`<${SignOut} model=${model} />`}</div></header>`;
@@ -94,7 +95,7 @@ function Header() {
 function Page() {
   const Screen = SCREENS[model.screen];
   const ready = Boolean(model.status);
-  return html`<a class="skip" href="#main" onClick=${(event) => { event.preventDefault(); document.getElementById("main").focus(); }}>${t("skip")}</a><${Header} />
+  return html`<a class="skip" href="#main" onClick=${(event) => { event.preventDefault(); document.getElementById("main").focus(); }}>${t("skip")}</a><${Header} /><${Freshness} model=${model} />
     <main id="main" tabindex="-1"><div class="wide">${model.live && html`<${SessionError} model=${model} />`}${ready ? html`<${Screen} model=${model} />` : model.live ? html`<h1 class="screen">${t("asking")}</h1>` : html`<${SignIn} model=${model} />`}</div></main>
     ${ready && model.dialog && html`<${model.dialog.Box} key="dialog" model=${model} ...${model.dialog} />`}`;
 }
@@ -118,7 +119,8 @@ function draw() {
   render(html`<${Page} />`, document.getElementById("page"));
 }
 
-const fetchReport = async (target) => { const response = await model.live.request(target); if (!response.ok) throw new Error(target); return response.json(); };
+/** Resolve to a report, or to undefined after a failure, which `Freshness` shows until a later poll succeeds. */
+const poll = async (target, intervalMs) => (await model.live.poll(target, intervalMs)).report;
 let availabilityRequests = 0;
 /** Reload the periods of service and the outages of the hierarchy that the Overview shows. */
 async function refreshAvailability() {
@@ -127,7 +129,7 @@ async function refreshAvailability() {
   if (!shown) return;
   const [request, now] = [++availabilityRequests, model.live.now()];
   // A period that has ended needs no health state, for which the agent would query its peers.
-  const availability = await fetchReport(`/v1/history/availability?of=${encodeURIComponent(shown.name)}&since=${now - DAY_S}&until=${now}`).catch(() => null);
+  const availability = await poll(`/v1/history/availability?of=${encodeURIComponent(shown.name)}&since=${now - DAY_S}&until=${now}`, HISTORY_POLL_INTERVAL_MS);
   if (availability && request === availabilityRequests) model.set({ availability });
 }
 let historyTimer;
@@ -135,12 +137,11 @@ let historyTimer;
 function refreshHistory() {
   clearTimeout(historyTimer);
   historyTimer = setTimeout(async () => {
+    if (!model.status) return;
     refreshAvailability();
-    try {
-      const since = model.live.now() - 30 * 86400;
-      const [history, moves, { drills }] = await Promise.all([fetchReport(`/v1/history/events?limit=${MAX_EVENTS}&since=${since}`), fetchReport("/v1/history/timelines?limit=10"), fetchReport("/v1/drills")]);
-      model.set({ events: history.events, timelines: moves.timelines, drills });
-    } catch { /* The next event or poll retries. */ }
+    const targets = [`/v1/history/events?limit=${MAX_EVENTS}&since=${model.live.now() - 30 * DAY_S}`, "/v1/history/timelines?limit=10", "/v1/drills"];
+    const [history, moves, drills] = await Promise.all(targets.map((target) => poll(target, HISTORY_POLL_INTERVAL_MS)));
+    model.set({ events: history?.events ?? model.events, timelines: moves?.timelines ?? model.timelines, drills: drills?.drills ?? model.drills });
   }, DEBOUNCE_MS);
 }
 let isFetchingMirrors = false;
@@ -149,14 +150,21 @@ async function refreshMirrors() {
   if (!model.status || model.stale || document.hidden || isFetchingMirrors || !MIRROR_SCREENS.has(model.screen)) return;
   isFetchingMirrors = true;
   const hasMirrors = model.status.hierarchies.some(({ resources }) => resources.some(({ replicated }) => replicated));
-  const mirrors = hasMirrors ? await fetchReport(`/v1/mirrors?peer_timeout_ms=${MIRROR_PEER_TIMEOUT_MS}`).catch(() => null) : [];
+  const mirrors = hasMirrors ? await poll(`/v1/mirrors?peer_timeout_ms=${MIRROR_PEER_TIMEOUT_MS}`, MIRROR_POLL_INTERVAL_MS) : [];
   isFetchingMirrors = false;
   if (mirrors) model.set({ mirrors, mirrorsAt: performance.now() });
 }
+let screenRequests = 0;
+const shownRequests = {}; // By report, the number of the request whose response is shown. An earlier one must not replace it.
 function refreshScreenReports() {
   if (!model.status || model.stale) return;
   for (const name of SCREEN_REPORTS[model.screen] ?? []) {
-    fetchReport(`/v1/${name}`).then((report) => model.set({ [name]: report.tasks ?? report }), () => { /* The next poll retries. */ });
+    const request = ++screenRequests;
+    poll(`/v1/${name}`, POLL_INTERVAL_MS).then((report) => {
+      if (!report || request < shownRequests[name]) return;
+      shownRequests[name] = request;
+      model.set({ [name]: report.tasks ?? report });
+    });
   }
 }
 function refreshReports() {
@@ -190,7 +198,8 @@ function route() {
   refreshReports();
 }
 
-await loadLanguage(initialLanguage());
+await loadLanguages();
+setLanguage(initialLanguage());
 const storedSession = JSON.parse(sessionStorage.getItem("session"));
 await redeemLink(model);
 if (storedSession && !model.live) connect(storedSession);

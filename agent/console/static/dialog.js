@@ -1,5 +1,6 @@
 // The modal confirmation dialog, and components for showing commands and names.
 import { html, useEffect, useLayoutEffect, useRef, useState } from "./vendor/htm-preact-3.1.1.js";
+import { Freshness } from "./freshness.js";
 import { shape } from "./shapes.js";
 import { t } from "./words.js";
 
@@ -76,7 +77,7 @@ export function Dialog({ model, heading, confirm, cancelLabel, hasEdits, childre
   // A browser ignores the prevention of a second cancel event, so the key itself is intercepted. An input method uses Escape too.
   const onKeyDown = (event) => { if (event.key === "Escape" && !event.isComposing) askFirst(event); };
   return html`<dialog ref=${box} aria-labelledby="dialog-h" onClose=${onClose} onCancel=${askFirst} onKeyDown=${onKeyDown}>
-    <h2 id="dialog-h">${noBreak(heading)}</h2>${children}
+    <h2 id="dialog-h">${noBreak(heading)}</h2><${Freshness} model=${model} />${children}
     ${confirm?.requiredText && html`<label class="required-text">${t("type", { word: confirm.requiredText })}<input autocomplete="off" autocapitalize="none" value=${typed} onInput=${(event) => setTyped(event.currentTarget.value)} /></label>`}
     <div class="outcome" aria-live="polite">${isBusy && html`<p>${t("awaiting-response")}</p>`}${failure && html`<p class="error">${shape("osf")} ${withCode(failure)}</p>`}</div>
     <div class="actions">${isAsking && html`<p role="alert">${t("discard-edits")}</p><button type="button" key="discard" class="btn" onClick=${close}>${t("discard")}</button>`}

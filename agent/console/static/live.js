@@ -1,8 +1,10 @@
 // Live connection to the cluster. Streams the status from one node's agent, and switches to another node if the
-// stream goes silent. The status always comes from a single node, so the views of two nodes are never mixed.
+// stream goes silent or its node loses quorum. The status always comes from a single node, so the views of two nodes are never mixed.
 
 const SILENCE_TIMEOUT_MS = 2000; // The stream sends a keepalive ("beat") every second.
 const RETRY_DELAY_MS = 1000;
+const CONNECT_TIMEOUT_MS = 8000; // A dead host leaves a connection hanging, which must not prevent the next round.
+const REQUEST_TIMEOUT_MS = 16000;
 
 const sleep = (ms) => new Promise((done) => setTimeout(done, ms));
 
@@ -23,24 +25,22 @@ async function* messages(reader) {
   }
 }
 
-/** Return whether the node that reported `status` can reach a majority of the voters. */
-function hasQuorum(status) {
-  const voters = status.nodes.length + (status.arbiter ? 1 : 0);
-  const reachable = status.nodes.filter((node) => ["self", "alive"].includes(node.standing)).length;
-  return 2 * (reachable + (status.arbiter && !status.arbiter.trouble ? 1 : 0)) > voters;
-}
+/** Return whether the node that reported `status` is cut off from the majority of a cluster that uses quorum. */
+const lacksQuorum = ({ health }) => Boolean(health?.quorum) && health.quorum.reachable < health.quorum.needed;
 
 export class Live {
+  #closed = new AbortController();
+  #connection = null; // The connection whose stream is being followed.
+  #polls = new Map(); // By path: when the report was last current, and whether its last poll has failed.
+
   constructor(session, onChange) {
     this.session = session;
     this.onChange = onChange; // Called with the kind of each message, or with "silence" or "signed-out".
     this.status = null;
     this.lastMessageAt = performance.now(); // The arrival time of the last message.
-    this.source = null; // The node whose stream is being followed.
     this.rejection = null; // The response with which a console has rejected the session.
   }
 
-  #closed = new AbortController();
   get isClosed() { return this.#closed.signal.aborted; }
   /** End the stream and all reads, so that nothing more of this session reaches the page. */
   close() { this.#closed.abort(); }
@@ -49,10 +49,12 @@ export class Live {
   now() { return this.status ? this.status.time + (performance.now() - this.statusAt) / 1000 : Date.now() / 1000; }
   silentMs() { return performance.now() - this.lastMessageAt; }
   get stale() { return this.silentMs() > SILENCE_TIMEOUT_MS; }
+  get lacksQuorum() { return Boolean(this.status) && lacksQuorum(this.status); }
+  get source() { return this.#connection?.node ?? null; }
 
   /** Send a GET request, or a POST if `body` is given. If the current node is `avoidNode`, prefer another live node. */
-  async request(target, body, timeoutMs = 16000, avoidNode = null) {
-    const current = this.source ?? this.session.node;
+  async request(target, body, timeoutMs = REQUEST_TIMEOUT_MS, avoidNode = null) {
+    const current = this.source ?? this.status?.node ?? this.session.node;
     const other = this.status?.nodes.find((peer) => peer.standing === "alive" && peer.name !== avoidNode)?.name;
     const node = current === avoidNode && other ? other : current;
     return fetch(this.address(node) + target, {
@@ -65,40 +67,61 @@ export class Live {
   headers() { return { Authorization: `Bearer ${this.session.token}` }; }
   address(node) { return node === this.session.node ? "" : this.session.consoles[node]; }
 
+  /** Fetch a report that the caller shows, and refreshes every `intervalMs`. Resolve to {report} or {error}, and record the
+   * result for `outdatedSince`. The request ends with the stream, so that a former node's report never arrives late. */
+  async poll(target, intervalMs) {
+    const connection = this.#connection;
+    if (!connection) return {};
+    const path = target.split("?")[0];
+    const signal = AbortSignal.any([AbortSignal.timeout(REQUEST_TIMEOUT_MS), connection.signal]);
+    const response = await fetch(this.address(connection.node) + target, { headers: this.headers(), signal }).catch(() => null);
+    const body = await response?.json().catch(() => null);
+    if (connection.signal.aborted) return {};
+    // Below 500, the agent has answered, if only that the object is gone.
+    const hasFailed = !body || response.status >= 500;
+    const since = (hasFailed && this.#polls.get(path)?.since) || this.now();
+    this.#polls.set(path, { since, failedUntil: hasFailed ? performance.now() + intervalMs + REQUEST_TIMEOUT_MS : 0 });
+    return body && response.ok ? { report: body } : { error: body };
+  }
+  /** Return the time since which a report that is still being polled has not been refreshed, or undefined if all are current. */
+  get outdatedSince() {
+    return [...this.#polls.values()].filter(({ failedUntil }) => failedUntil > performance.now()).map(({ since }) => since).sort((a, b) => a - b)[0];
+  }
+
   async run() {
+    let next = null;
     while (!this.isClosed) {
-      const connection = await this.#connectToAny();
-      if (connection) await this.#follow(connection);
+      const connection = next ?? await this.#connectToAny(Object.keys(this.session.consoles));
+      if (connection) next = await this.#follow(connection);
       else await sleep(RETRY_DELAY_MS);
-      this.source = null;
       this.onChange("silence");
     }
   }
 
-  /** Connect to all consoles and return the first usable connection, or null if there is none.
-   * A node without quorum is chosen only if no other node responds in time. A node that reports an older term is rejected. */
-  async #connectToAny() {
-    const attempts = Object.keys(this.session.consoles).map((node) => ({ node, abort: new AbortController() }));
-    try {
-      const chosen = await Promise.any(attempts.map((attempt) => this.#connect(attempt)));
-      for (const attempt of attempts) if (attempt !== chosen) attempt.abort.abort();
-      return chosen;
-    } catch {
-      return null; // No node responded with a usable status.
-    }
+  /** Connect to the consoles of `nodes` and return the first usable connection, or null if there is none.
+   * A node without quorum is chosen only if no other node responds in time, and never with `needsQuorum`.
+   * A node that reports an older term is rejected. */
+  async #connectToAny(nodes, needsQuorum = false) {
+    const attempts = nodes.map((node) => {
+      const abort = new AbortController();
+      return { node, abort, signal: AbortSignal.any([abort.signal, this.#closed.signal]) };
+    });
+    const chosen = await Promise.any(attempts.map((attempt) => this.#connect(attempt, needsQuorum))).catch(() => null);
+    for (const attempt of attempts) if (attempt !== chosen) attempt.abort.abort();
+    return chosen;
   }
 
-  async #connect(attempt) {
+  async #connect(attempt, needsQuorum) {
     if (!this.status && attempt.node !== this.session.node) await sleep(SILENCE_TIMEOUT_MS); // Prefer the node that served this page.
-    attempt.abort.signal.throwIfAborted();
-    const response = await fetch(`${this.address(attempt.node)}/v1/stream`, { headers: this.headers(), signal: AbortSignal.any([attempt.abort.signal, this.#closed.signal]) });
-    if (response.status === 401) {
+    const timer = setTimeout(() => attempt.abort.abort(), CONNECT_TIMEOUT_MS);
+    const response = await fetch(`${this.address(attempt.node)}/v1/stream`, { headers: this.headers(), signal: attempt.signal });
+    // A node that is only being considered may have another cluster key, which says nothing about the session.
+    if (response.status === 401 && !needsQuorum) {
       this.rejection = await response.json();
       this.close();
       this.onChange("signed-out");
     }
     if (!response.ok) throw new Error(response.statusText);
-    const timer = setTimeout(() => attempt.abort.abort(), 2 * SILENCE_TIMEOUT_MS);
     attempt.messages = messages(response.body.getReader());
     let status = null;
     // A console caches the last status even after its agent has stopped, so only a keepalive proves that the agent is alive.
@@ -108,7 +131,8 @@ export class Live {
     }
     clearTimeout(timer);
     if (!status) throw new Error("the stream ended before it sent a status");
-    if (!hasQuorum(status)) await sleep(SILENCE_TIMEOUT_MS);
+    if (lacksQuorum(status) && needsQuorum) throw new Error("the node has no quorum");
+    if (lacksQuorum(status)) await sleep(SILENCE_TIMEOUT_MS);
     if (this.#isOlder(status)) throw new Error("the node reports an older term than the one already shown");
     attempt.status = status;
     return attempt;
@@ -119,9 +143,12 @@ export class Live {
     return status.hierarchies.some((hierarchy) => hierarchy.term < (terms.get(hierarchy.name) ?? 0));
   }
 
-  async #follow({ node, abort, messages: stream, status }) {
-    this.source = node;
+  /** Handle the messages of a connection until it ends. Return the connection that replaces it, if there is one. */
+  async #follow(connection) {
+    const { abort, messages: stream, status } = connection;
+    this.#connection = connection;
     this.#handleMessage({ kind: "status", data: status });
+    this.#leaveWithoutQuorum(connection);
     let timer;
     const resetTimeout = () => { clearTimeout(timer); timer = setTimeout(() => abort.abort(), SILENCE_TIMEOUT_MS); };
     try {
@@ -130,6 +157,22 @@ export class Live {
     } catch { /* The stream was closed or timed out; run() reconnects. */ }
     clearTimeout(timer);
     abort.abort();
+    this.#connection = null;
+    return connection.successor;
+  }
+
+  /** Whenever the node of `connection` lacks quorum, look for one that has it, and then end the connection. */
+  async #leaveWithoutQuorum(connection) {
+    const others = Object.keys(this.session.consoles).filter((node) => node !== connection.node);
+    while (!connection.signal.aborted) {
+      const found = this.lacksQuorum && await this.#connectToAny(others, true);
+      if (!found) await sleep(RETRY_DELAY_MS);
+      else if (connection.signal.aborted) found.abort.abort();
+      else {
+        connection.successor = found;
+        connection.abort.abort();
+      }
+    }
   }
 
   #handleMessage({ kind, data }) {

@@ -5,6 +5,7 @@ import { Timeline } from "./bars.js";
 import { capitalize, causeText, consequenceTexts, isExplained, leadingCause, otherReasons } from "./causes.js";
 import { noBreak, withCode } from "./dialog.js";
 import { Events } from "./events.js";
+import { freshnessText } from "./freshness.js";
 import { causeStartTime, causeTone, headlineProblem, pathState, poolTone, summary } from "./health.js";
 import { legViews } from "./mirror-model.js";
 import { Switchover, Stop } from "./plan.js";
@@ -107,7 +108,7 @@ function Verdict({ model, hierarchy, history, lead }) {
   const isDown = tone === "down"; // During an outage, no button may compete with the advised action.
   const targets = stale || !model.canOperate ? [] : Object.entries(hierarchy.nodes).filter(([node, onNode]) => node !== hierarchy.owner && onNode.eligible && hierarchy.verdict.id === "in-service");
   const canStop = model.isAdmin && !stale && !hierarchy.held; // That button must never take the place of the one for a switchover.
-  const copySummary = () => navigator.clipboard?.writeText(`${lead ? causeText(lead) : title}${t("stop")}${lead ? consequences(model.status, hierarchy, lead).join(" ") : why} (${model.status.cluster}, ${clock(model.status.time)})`);
+  const copySummary = () => navigator.clipboard?.writeText(`${freshnessText(model).replace(/.+/, "$&\n")}${lead ? causeText(lead) : title}${t("stop")}${lead ? consequences(model.status, hierarchy, lead).join(" ") : why} (${model.status.cluster}, ${clock(model.status.time)})`);
   return html`<section class="verdict" aria-labelledby="headline">
     ${lead ? html`<${Fault} model=${model} hierarchy=${hierarchy} entry=${lead} />` : html`<h1 id="headline">${shape(TONE_SHAPES[stale ? "unknown" : tone])}${stale ? t("silent") : noBreak(title)}</h1>
     <p class="why">${stale ? t("was", { ago: duration(model.live.silentMs()), title }) : noBreak(why)}</p>`}

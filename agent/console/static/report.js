@@ -1,24 +1,18 @@
 // Polling of a report that only one component needs.
 import { useEffect, useState } from "./vendor/htm-preact-3.1.1.js";
-import { t } from "./words.js";
+import { responseText, t } from "./words.js";
 
 /** Poll `target` while the calling component is shown, and return {report, error}. A null `target` polls nothing.
  * A failed poll keeps the last report. A switch to another node discards it, so that two nodes' views are never mixed. */
 export function useReport(model, target, intervalMs) {
-  const { source } = model.live;
+  const { live, live: { source } } = model;
   const [state, setState] = useState({});
   useEffect(() => {
     let timer;
     let active = Boolean(target && source);
     const poll = async () => {
-      let result;
-      try {
-        const response = await model.live.request(target);
-        const body = await response.json();
-        result = response.ok ? { report: body, error: "" } : { error: body.error };
-      } catch {
-        result = { error: t("no-answer") };
-      }
+      const { report, error } = await live.poll(target, intervalMs);
+      const result = report ? { report, error: "" } : { error: error ? responseText(error) : t("no-answer") };
       if (!active) return;
       setState((last) => ({ ...(last.target === target && last.source === source && last), ...result, target, source }));
       timer = setTimeout(poll, intervalMs);

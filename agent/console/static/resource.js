@@ -81,7 +81,7 @@ export function ResourceDetails({ model, tag }) {
     <p class="soft">${t("resource-of", { kit: resource.kit, name: hierarchy.name })} ${resource.depends_on.length > 0 && t("depends-on", { tags: resource.depends_on })}</p>
     <${Maintenance} model=${model} of=${hierarchy} />
     ${model.isAdmin && hierarchy.owner && html`<p><button type="button" class="btn" disabled=${model.stale} onClick=${() => model.set({ dialog: { Box: Restart, hierarchy, tag } })}>${t("restart")}…</button></p>`}
-    ${(error || model.stale) ? html`<p class="said" role="status">${t(report ? "details-stale" : "no-details")} ${error}</p>` : !report && html`<p class="lead">${t("asking")}</p>`}
+    ${error ? html`<p class="said" role="status">${t(report ? "details-stale" : "no-details")} ${error}</p>` : !report && html`<p class="lead">${t("asking")}</p>`}
     ${nodes.map(([node, activity]) => html`<${OnNode} key=${node} model=${model} resource=${resource} node=${node} activity=${activity} />`)}
     <${Backups} model=${model} hierarchy=${hierarchy} resource=${resource} />
     <${Charts} model=${model} tag=${tag} level=${3} />

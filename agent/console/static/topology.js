@@ -33,7 +33,7 @@ function usePolling(model) {
     names.forEach(async (name) => {
       while (isActive) {
         if (!model.stale && !document.hidden) {
-          const report = await model.live.request(`/v1/${name}`).then((response) => (response.ok ? response.json() : null)).catch(() => null);
+          const { report } = await model.live.poll(`/v1/${name}`, POLL_INTERVAL_MS);
           if (!isActive) return;
           if (report) model.topologyReports[name] = { report, at: performance.now() };
           model.set({});

@@ -3,9 +3,15 @@
 export const LANGUAGES = { en: "English", ja: "日本語" };
 export const catalogue = { language: "en", texts: null };
 
-export async function loadLanguage(language) {
-  const response = await fetch(`words/${language}.json`);
-  catalogue.texts = await response.json();
+const textsByLanguage = {};
+
+/** Load the catalogues of all languages, because the node that served the page may be dead when the user switches. */
+export const loadLanguages = () => Promise.all(Object.keys(LANGUAGES).map(async (language) => {
+  textsByLanguage[language] = await (await fetch(`words/${language}.json`)).json();
+}));
+
+export function setLanguage(language) {
+  catalogue.texts = textsByLanguage[language];
   catalogue.language = language;
   document.documentElement.lang = language;
 }
@@ -13,7 +19,7 @@ export async function loadLanguage(language) {
 export function initialLanguage() {
   const stored = localStorage.getItem("language");
   const preferred = stored ? [stored] : navigator.languages.map((tag) => tag.slice(0, 2));
-  return preferred.find((language) => language in LANGUAGES) ?? "en";
+  return preferred.find((language) => Object.hasOwn(LANGUAGES, language)) ?? "en";
 }
 
 const formatList = (value) => {

@@ -19,6 +19,7 @@ from agent.api.requests.files import FileContent, FileReport, FileRequest, Manif
 from agent.api.requests.hosts import GuidedRun, HostRecord, HostReport, HostRequest
 from agent.arbiters.cluster_identity import Fingerprints
 from agent.arbiters.contract import Record
+from agent.backups import peer_lists
 from agent.backups.manifest import BackupManifest
 from agent.backups.restore import exchange, staging
 from agent.comm import removal
@@ -177,6 +178,7 @@ FORMATS: dict[str, Any] = {
     "waive-return request": str,
     "waive-return response": bool,
     "clear-trial request": str,
+    "backup-lists response": list[peer_lists.BackupList],
     "clear-trial response": bool,
     "connections response": bool,
     "drill-undo request": drill_cleanup._UndoRequest,
