@@ -91,9 +91,12 @@ def record_rollback(result: Sequence[str]) -> None:
         record.result = to_lines(*result)
 
 
-def record_result(result: Sequence[str], problems: Sequence[str], notes: Sequence[str]) -> None:
-    """End the record of a run that has applied all of its steps."""
+def record_result(
+    result: Sequence[str], problems: Sequence[str], notes: Sequence[str], *, hierarchy: str = ""
+) -> None:
+    """End the record of a run that has applied all of its steps, and has thereby protected `hierarchy`."""
     with _edit() as record:
+        record.protected_hierarchy = hierarchy
         record.outcome = "needs-attention" if problems else "completed"
         record.result = to_lines(*result)
         record.problems = to_lines(*problems)

@@ -76,7 +76,7 @@ def report_result(cluster: Cluster, plan: Plan) -> int:
     notes += describe_stranded_files(cluster, name)
     if any(not step.done for step in plan.steps) and cluster.resources("filesystem", of=name):
         notes += describe_exposed_originals(cluster, name, list(view.nodes))
-    record_result([verdict, *_advise(name, unready)], problems, notes)
+    record_result([verdict, *_advise(name, unready)], problems, notes, hierarchy=name)
     if options.json:
         result = {"hierarchy": name, "owner": owner, "address": address and str(address), "text": text}
         print_json_line(

@@ -213,7 +213,7 @@ class ServedPools:
             confirmation = f"backend {name} is set to drain and receives no new clients"
         else:
             await asyncio.to_thread(self._drains.store, name, Drain(until=ENDED, version=version))
-            confirmation = f"backend {name} is no longer drained and receives requests again"
+            confirmation = f"backend {name} is no longer drained, and receives requests once it is healthy"
         await self._apply_overrides()
         return confirmation
 

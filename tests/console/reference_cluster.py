@@ -105,13 +105,11 @@ class ReferenceCluster:
                 group.create_task(serve_console(backend, self.home / "console"))
                 group.create_task(server.serve(self.home / "console/agent.sock"))
 
-    def link(self, role: tokens.Role = "administrator") -> str:
+    def link(self, role: tokens.Role = "administrator", user: str = "m.sato") -> str:
         """Return the token of a sign-in link."""
         secret, admin_secret = map(bytes.fromhex, (self.settings.secrets[0], self.settings.rights[0]))
-        right = tokens.encode_token(tokens.issue_token("right", "m.sato", role), admin_secret)
-        return tokens.encode_token(
-            tokens.issue_token("link", "m.sato", role, node=NODES[0], right=right), secret
-        )
+        right = tokens.encode_token(tokens.issue_token("right", user, role), admin_secret)
+        return tokens.encode_token(tokens.issue_token("link", user, role, node=NODES[0], right=right), secret)
 
     def files(self) -> list[str]:
         """Return the text of each node's configuration file."""

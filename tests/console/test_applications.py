@@ -77,7 +77,7 @@ class Units:
                     steps = [Step(summary, apply, detail=detail, formats=disks)]
                     run_plan("Protect:", steps, options, notes=[MARKUP])
                 if not options.dry_run:
-                    recording.record_result(["app is healthy"], problems, [])
+                    recording.record_result(["app is healthy"], problems, [], hierarchy="app")
                 code = 1 if problems else 0
             except StepError as error:
                 code = error.report()
@@ -91,9 +91,9 @@ def survey_with_units(request, state_dir):
 
 
 @contextmanager
-def cluster_with_units(home):
+def cluster_with_units(home, tables=""):
     real, units = actions.execute, Units()
-    with reference_cluster(home) as cluster, pytest.MonkeyPatch.context() as patches:
+    with reference_cluster(home, tables) as cluster, pytest.MonkeyPatch.context() as patches:
         patches.setattr(
             actions,
             "execute",
@@ -113,9 +113,9 @@ def cluster(tmp_path):
         yield running
 
 
-def sign_in(cluster):
+def sign_in(cluster, user="m.sato"):
     """Return a function that sends an administrator's request."""
-    token = console_request(cluster, "POST", "/v1/session", cluster.link()).json["token"]
+    token = console_request(cluster, "POST", "/v1/session", cluster.link(user=user)).json["token"]
 
     def send(action="", **body):
         method, content = ("POST", json.dumps(body).encode()) if body else ("GET", None)
@@ -236,6 +236,48 @@ def test_run_without_a_record_shows_its_output(cluster, browser):
     assert "done: mirror" in window.page.inner_text(".run pre")
     assert window.errors == []
     window.page.close()
+
+
+@pytest.mark.slow
+def test_replaced_plan_is_reported_and_completed_run_offers_the_test(tmp_path, browser):
+    tables = '[hierarchy.app]\nnodes = ["db-01", "db-02"]\n'
+    tables += (
+        'resource.fs = { kit = "filesystem", device = "/dev/xvdq", mount_point = "/srv/q", type = "xfs" }\n'
+    )
+    with cluster_with_units(tmp_path, tables) as cluster:
+        window, units = ConsolePage(browser, cluster, "administrator"), cluster.units
+        window.go_to("applications")
+        user = Keyboard(window.page)
+        user.open("protect")
+        user.fill({"units": ["app"]})
+
+        def show_plan():
+            user.press(user.text("show-plan"))
+            units.finish()
+            window.page.wait_for_selector("dialog", state="detached")
+
+        show_plan()
+        assert sign_in(cluster, "k.mori")("plan", node="db-01", command=COMMAND).status == 200
+        units.finish()
+        window.wait_for("k.mori requested another plan on db-01")
+        save_pictures(window.page, "replaced")
+        user.open("plan-again")
+        show_plan()
+        user.open("apply-plan")
+        user.confirm("apply-plan")
+        units.finish()
+        window.wait_for(user.text("test-offer"))
+        save_pictures(window.page, "offer")
+        user.open("test-takeover")
+        show_plan()
+        user.open("start-test")
+        user.confirm("start-test")
+        units.finish()
+        window.wait_for(user.text("run-done"))
+        assert [(run.service, run.test) for _, _, run in units.applied] == [("app", False), ("app", True)]
+        assert window.page.get_by_text(user.text("test-offer")).count() == 0
+        window.page.close()
+    assert window.errors == []
 
 
 def protect_by_keyboard(cluster, open_window, language, look):

@@ -38,7 +38,7 @@ ADDED_FIELDS = {
     "diagnoses": {"reason", "output", "lines", "observations"},
     "essentials": {"scripted_log_directories"},
     "examine-paths": {"is_private"},
-    "host": {"jobs"},
+    "host": {"jobs", "is_test", "protected_hierarchy"},
     "pool-report": {"output"},
     "pool-show": {"output"},
     "resource-activity": {"output"},

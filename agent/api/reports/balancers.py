@@ -85,3 +85,4 @@ class PoolReport(msgspec.Struct, frozen=True, kw_only=True):
     owner: str | None  # The node that currently receives client traffic.
     nodes: dict[str, PoolDetails]  # In priority order.
     troubles: dict[str, str] = {}  # Nodes that reported no details, each with the reason.
+    last_backend: str | msgspec.UnsetType = msgspec.UNSET  # Present if the owner has only this backend up.

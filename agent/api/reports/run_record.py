@@ -50,6 +50,7 @@ class RunRecord(msgspec.Struct, kw_only=True):
     # "planned" | "completed" | "needs-attention" | "failed" | "interrupted", or "" before the end.
     outcome: str = ""
     result: list[Line] = []  # The state in which the run has left the service, also after a rollback.
+    protected_hierarchy: str = ""  # Set once all steps of `kage protect` are applied.
     problems: list[Line] = []  # These remain although every step was applied.
     closing_notes: list[Line] = []
     failure: Failure | None = None

@@ -143,6 +143,8 @@ class StartPlan(Request, frozen=True, kw_only=True, tag="start-plan"):
     id: Name
     user: str
     command: Protect | Unprotect
+    # Add `--test`. It is not a field of `Protect`, because release 0.7.0 could not read such a run.
+    test: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class ConfirmPlan(Request, frozen=True, kw_only=True, tag="confirm-plan"):
@@ -182,6 +184,7 @@ class GuidedRun(msgspec.Struct, frozen=True, kw_only=True):
     time: float
     command: Protect | Unprotect
     is_plan: bool
+    is_test: bool = False  # The command has the option `--test`.
     state: Literal["running", "done", "failed", "interrupted"] = "running"
     command_line: str = ""
     output: str = ""

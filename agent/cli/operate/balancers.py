@@ -248,6 +248,8 @@ def _backend_row(pool: PoolReport, backend: PoolMemberView, seen_by: str) -> lis
         for other in details.members
         if node != seen_by and other.name == backend.name and other.state != backend.state
     ]
+    is_last = backend.name == pool.last_backend and len(pool.nodes[seen_by].members) > 1
+    notes = [backend.why, describe_drain(backend.drain), "the last backend that is up" if is_last else ""]
     return [
         Cell(backend.name),
         Cell(backend.state, STATE_STYLES.get(backend.state, "yellow")),
@@ -255,5 +257,5 @@ def _backend_row(pool: PoolReport, backend: PoolMemberView, seen_by: str) -> lis
         Cell(str(backend.total)),
         Cell(format_in_flight(backend)),
         Cell(f"{backend.answer_ms} ms" if backend.total else "-"),
-        Cell("; ".join([*filter(None, [backend.why, describe_drain(backend.drain)]), *others]), "yellow"),
+        Cell("; ".join([*filter(None, notes), *others]), "yellow"),
     ]

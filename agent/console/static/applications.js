@@ -7,7 +7,7 @@ import { Form } from "./form.js";
 import { toRejection } from "./mistakes.js";
 import { Overview, Run } from "./run.js";
 import { shape } from "./shapes.js";
-import { t } from "./words.js";
+import { moment, t } from "./words.js";
 
 const POLL_INTERVAL_MS = 1000;
 const PLAN_SHOWN_S = 3600;
@@ -31,7 +31,8 @@ async function start(model, action, body, fields) {
     return mistakes?.length ? toRejection(mistakes, fields) : { error };
   }
   latestRequest++; // The response to an earlier poll would lack the new run.
-  model.set({ runs: { ...model.runs, [body.node]: { runs } }, planId: runs.find((run) => run.is_plan)?.id });
+  const plan = runs.find((run) => run.is_plan);
+  model.set({ runs: { ...model.runs, [body.node]: { runs } }, planId: plan?.id, ownPlan: plan && { ...plan, node: body.node } });
   return null;
 }
 const focusRun = () => setTimeout(() => document.querySelector(".run h2")?.focus());
@@ -108,20 +109,46 @@ function Confirm({ model, run }) {
     if (!rejection) focusRun();
     return rejection;
   };
-  return html`<${Form} model=${model} heading=${t("apply-plan-on", run)} fields=${fields} submit=${submit} confirm=${{ text: t("apply-plan") }}>
+  return html`<${Form} model=${model} heading=${t("apply-plan-on", run)} fields=${fields} submit=${submit} confirm=${{ text: t(run.is_test ? "start-test" : "apply-plan") }}>
     <p class="lead">${t("apply-plan-means")}</p>${run.record ? html`<${Overview} record=${run.record} />` : html`<${Command} node=${run.node} text=${run.command_line} />`}<//>`;
+}
+
+function TestForm({ model, node, command }) {
+  const submit = () => requestPlan(model, { node, command, test: true }, []);
+  return html`<${Form} model=${model} heading=${t("test-takeover")} fields=${[]} submit=${submit} confirm=${planButton(model)}><p class="lead">${t("test-offer")}</p><//>`;
+}
+
+/** Return whether a run has protected a hierarchy with a standby that has never served it, or is a test that has not passed. */
+function needsTest({ status }, { state, record, is_plan: isPlan, is_test: isTest }) {
+  if (isTest) return state !== "running" && state !== "done";
+  const hierarchy = status.hierarchies.find(({ name }) => name === record?.protected_hierarchy);
+  return !isPlan && state === "done" && Object.entries(hierarchy?.nodes ?? {}).some(([node, { service }]) => node !== hierarchy.owner && !service?.served_time);
 }
 
 const Opener = ({ model, kind = "btn", disabled, label, name, ...dialog }) => html`<button type="button" class=${kind} disabled=${disabled} aria-haspopup="dialog" onClick=${() => model.set({ dialog })}>${label}…${name && html`<span class="vh"> ${name}</span>`}</button>`;
 
+/** Return the properties of a button that opens the form of a run with its entries. */
+function reopener(model, run, isBusy) {
+  const command = { ...run.command, ...run.later_fields }; // An agent of 0.7.0 reports some options in `later_fields`.
+  return { model, node: run.node, command, disabled: isBusy, Box: run.is_test ? TestForm : command.verb === "protect" ? ProtectForm : UnprotectForm };
+}
+
+/** Tell the user that a node, which keeps only one plan, has dropped theirs for another. The entries are still in this page. */
+function ReplacedPlan({ model, runs, isBusy }) {
+  const own = model.ownPlan;
+  const later = own && !runs.some(({ id }) => id === own.id) && runs.find(({ node, time }) => node === own.node && time > own.time);
+  return later && html`<section class="run"><p role="alert">${shape("isu")} <b>${t("plan-replaced", { node: own.node, user: later.user, time: moment(later.time, model.live.now()) })}</b></p>
+    <div class="row"><${Opener} ...${reopener(model, own, isBusy)} label=${t("plan-again")} /></div></section>`;
+}
+
 function RunWithActions({ model, run, isBusy }) {
   const { node, state, is_plan: isPlan } = run;
-  const command = { ...run.command, ...run.later_fields }; // An agent of 0.7.0 reports some options in `later_fields`.
-  const reopen = { model, node, command, disabled: isBusy, Box: command.verb === "protect" ? ProtectForm : UnprotectForm };
+  const reopen = reopener(model, run, isBusy);
   const labelOf = (key) => protectFields(model, node, {}).find((field) => field.key === key)?.label;
   return html`<${Run} model=${model} run=${run} labelOf=${labelOf}>
-    ${isPlan && state === "done" && html`<${Opener} model=${model} kind="btn main" disabled=${isBusy} label=${t("apply-plan")} Box=${Confirm} run=${run} />`}
-    ${state !== "running" && (isPlan || state !== "done") && html`<${Opener} ...${reopen} label=${t(isPlan ? "change-entries" : "repeat-run")} />`}<//>`;
+    ${isPlan && state === "done" && html`<${Opener} model=${model} kind="btn main" disabled=${isBusy} label=${t(run.is_test ? "start-test" : "apply-plan")} Box=${Confirm} run=${run} />`}
+    ${needsTest(model, run) && html`<p>${t("test-offer")}</p><${Opener} ...${reopen} kind="btn main" Box=${TestForm} label=${t("test-takeover")} />`}
+    ${!run.is_test && state !== "running" && (isPlan || state !== "done") && html`<${Opener} ...${reopen} label=${t(isPlan ? "change-entries" : "repeat-run")} />`}<//>`;
 }
 
 export function Applications({ model }) {
@@ -146,10 +173,14 @@ export function Applications({ model }) {
   // Others see a plan only while it keeps them waiting. Its user also finds it after a reload.
   const isOwn = (plan) => plan.id === model.planId || (plan === runs[0] && plan.user === model.live.session.user && model.live.now() - plan.time < PLAN_SHOWN_S);
   const shown = [runs.find((run) => run.is_plan && (isOwn(run) || run.state === "running")), runs.find((run) => !run.is_plan)].filter(Boolean);
+  // The page also remembers a plan that it has found after a reload, and forgets one that has been applied.
+  if (runs.some(({ id, is_plan: isPlan }) => id === model.ownPlan?.id && !isPlan)) model.ownPlan = null;
+  if (shown[0]?.is_plan && isOwn(shown[0])) model.ownPlan ??= shown[0];
   return html`${heading}<div class="body applications"><p>${t("protect-means")}</p>
     <div class="row"><${Opener} model=${model} disabled=${isBusy} label=${t("protect")} Box=${ProtectForm} /></div>
     <ul>${model.status.hierarchies.map(({ name }) => html`<li key=${name} class="row"><b>${name}</b>
       <${Opener} model=${model} kind="plain" disabled=${isBusy} label=${t("unprotect")} name=${name} Box=${UnprotectForm} command=${{ name }} /></li>`)}</ul>
     ${Object.entries(model.runs ?? {}).map(([node, { error }]) => error && html`<p key=${node}>${shape("isu")} ${t("runs-unknown", { node })} <span lang="en">${error}</span></p>`)}
+    <${ReplacedPlan} model=${model} runs=${runs} isBusy=${isBusy} />
     ${shown.map((run) => html`<${RunWithActions} key=${run.id + run.is_plan} model=${model} run=${run} isBusy=${isBusy} />`)}</div>`;
 }

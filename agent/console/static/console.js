@@ -32,7 +32,7 @@ let clearResultTimer;
 /** Return the part of the model that belongs to one session. */
 const sessionState = () => ({
   live: null, sessionError: null, topologyReports: {}, service: null, events: [], availability: null, timelines: [], drills: [], mirrors: null, mirrorsAt: 0, pools: null, instances: null, tasks: [],
-  hosts: null, runs: null, planId: null, onlyProblems: false, zoom: null, dialog: null, result: "", done: null,
+  hosts: null, runs: null, planId: null, ownPlan: null, onlyProblems: false, zoom: null, dialog: null, result: "", done: null,
 });
 const model = {
   ...sessionState(),

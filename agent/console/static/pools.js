@@ -1,35 +1,42 @@
 // The Backends screen: managed pools, and each load balancer's backends, rules and request classes.
 import { html } from "./vendor/htm-preact-3.1.1.js";
+import { backendView } from "./backend-model.js";
 import { Charts } from "./charts.js";
 import { Command, Dialog, noBreak } from "./dialog.js";
 import { ManagedPool } from "./instances.js";
 import { Events } from "./events.js";
 import { CommandResult } from "./overview.js";
+import { useReport } from "./report.js";
 import { shape } from "./shapes.js";
 import { sh } from "./shell.js";
 import { Labelled, Scrollable, tableHead } from "./table.js";
 import { duration, t } from "./words.js";
 
 const BALANCERS = new Set(["haproxy"]);
-const STATES = { up: "isp", down: "osf", closing: "isu", draining: "isu", drained: "osu" };
+const SHAPES = { ok: "isp", failed: "osf", busy: "isu", idle: "osu", unknown: "unknown" };
 const FORWARD_MODES = new Set(["proxy", "nat", "direct"]);
-const DRAINED = new Set(["draining", "drained"]);
+const POLL_INTERVAL_MS = 2000;
 
 export const hasPools = ({ status, instances }) => instances?.length > 0 || status.hierarchies.some((hierarchy) => hierarchy.resources.some(({ kit }) => BALANCERS.has(kit)));
 
 export function Drain({ model, member }) {
+  const { report, error } = useReport(model, "/v1/pools", POLL_INTERVAL_MS);
+  const emptied = (report ?? []).filter((pool) => pool.last_backend === member).map(({ nodes, owner }) => nodes[owner].pool);
   const submit = () => model.sendCommand("/v1/pools/drain", { member });
-  return html`<${Dialog} model=${model} heading=${t("drain-it", { member })} confirm=${{ text: t("drain"), submit }} cancelLabel=${t("go-on")}>
+  return html`<${Dialog} model=${model} heading=${t("drain-it", { member })} confirm=${{ text: t("drain"), submit, disabled: !report && !error }} cancelLabel=${t("go-on")}>
+    ${emptied.length > 0 && html`<p class="lead" role="alert">${shape("isu")} <b>${t("drain-last", { pools: emptied })}</b></p>`}
+    ${error && html`<p class="lead">${shape("unknown")} ${t("drain-last-unknown")}</p>`}
     <p class="lead">${t("drain-means")}</p><h3>${t("as-command")}</h3><${Command} text=${sh`kage drain ${member}`} /><//>`;
 }
 
 function Member({ model, member, others }) {
-  const { name, state } = member;
+  const { name } = member;
+  const { tone, text, isDrained } = backendView(member);
   const end = () => model.sendCommand("/v1/pools/drain", { member: name, end: true });
-  return html`<tr><th scope="row">${noBreak(name)}</th><td>${shape(STATES[state] ?? "unknown")} ${t(`member-${state}`)}${member.why && html`<br /><span lang="en">${member.why}</span>`}${others.map((other) => html`<br />${other.node}${t("colon")}${t(`member-${other.state}`)}`)}</td>
+  return html`<tr><th scope="row">${noBreak(name)}</th><td>${shape(SHAPES[tone])} ${text}${member.why && html`<br /><span lang="en">${member.why}</span>`}${others.map((other) => html`<br />${other.node}${t("colon")}${t(`member-${other.state}`)}`)}</td>
     <${Labelled} textId="weight">${member.weight_percent < 100 ? `${member.weight} × ${member.weight_percent} %` : member.weight}<//><${Labelled} textId="under-way">${member.under_way}${member.at_once > 0 && ` / ${member.at_once}`}<//><${Labelled} textId="answers-in">${member.total ? duration(member.answer_ms) : "–"}<//>
-    ${model.canOperate && html`<td><div class="row"><button type="button" class="btn" key="drain" disabled=${DRAINED.has(state)} onClick=${() => model.set({ dialog: { Box: Drain, member: name } })}>${t("drain")}…<span class="vh"> ${name}</span></button>
-      <button type="button" class="btn" key="end" disabled=${!DRAINED.has(state)} onClick=${end}>${t("end-drain")}<span class="vh"> ${name}</span></button></div></td>`}</tr>`;
+    ${model.canOperate && html`<td><div class="row"><button type="button" class="btn" key="drain" disabled=${isDrained} onClick=${() => model.set({ dialog: { Box: Drain, member: name } })}>${t("drain")}…<span class="vh"> ${name}</span></button>
+      <button type="button" class="btn" key="end" disabled=${!isDrained} onClick=${end}>${t("end-drain")}<span class="vh"> ${name}</span></button></div></td>`}</tr>`;
 }
 
 function Rule({ model, name, on }) {

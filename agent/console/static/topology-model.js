@@ -3,6 +3,7 @@
 // An element is {id, kind, label, state, text, facts, actions, wires}, and may have `children` and a `load` between 0 and 1.
 // `state` is a key of SEVERITY, `facts` are [name, value] pairs, and a wire is {node, inbound}: a connection to or from a node.
 // An element without current evidence has the state "unknown".
+import { backendView } from "./backend-model.js";
 import { headline, isReachable, summary } from "./health.js";
 import { legViews, replicaText } from "./mirror-model.js";
 import { sh } from "./shell.js";
@@ -11,7 +12,6 @@ import { bytes, clock, day, duration, t, verdictText } from "./words.js";
 const SEVERITY = { failed: 5, warning: 4, busy: 3, unknown: 2, ok: 1, idle: 0 };
 const TONES = { ok: "ok", warning: "warning", asks: "warning", moving: "busy", down: "failed", unknown: "unknown", off: "idle" };
 const RESOURCES = { ISP: "ok", ISU: "unknown", OSU: "idle", OSF: "failed", unknown: "unknown" };
-const BACKENDS = { up: "ok", down: "failed", closing: "busy", draining: "busy", drained: "idle" };
 const INSTANCES = { up: "ok", starting: "busy", stopping: "busy", down: "idle", failed: "failed", lost: "failed" };
 const HEALTH = { healthy: "ok", degraded: "warning", down: "failed" };
 const ARBITER = "(arbiter)";
@@ -218,10 +218,11 @@ function mirrorElements(evidence, hierarchy, { tag, nodes }) {
 function backendElement(key, member, busiest) {
   const { name, state, under_way: active, at_once: limit } = member;
   const requests = t("topo-requests", { n: limit ? `${active} / ${limit}` : active });
-  return element("backend", `${key}:${name}`, name, BACKENDS[state] ?? "unknown", state === "up" ? requests : t(state in BACKENDS ? `member-${state}` : "unknown"), {
+  const { tone, text, isDrained } = backendView(member);
+  return element("backend", `${key}:${name}`, name, tone, tone === "ok" ? requests : text, {
     load: state === "up" ? Math.min(1, active / (limit || busiest || 1)) : undefined,
     facts: [[t("topo-error"), member.why], [t("under-way"), String(active)], [t("requests"), String(member.total)], [t("answers-in"), member.total && duration(member.answer_ms)], [t("weight"), String(member.weight)]],
-    actions: [{ type: ["draining", "drained"].includes(state) ? "end-drain" : "drain", member: name }],
+    actions: [{ type: isDrained ? "end-drain" : "drain", member: name }],
   });
 }
 

@@ -49,7 +49,7 @@ _KILLED = 128  # The shell adds this to the number of the signal that has ended 
 _lock = threading.Lock()  # Without it, a run whose unit is about to start would appear to be interrupted.
 
 
-def build_arguments(command: Protect | Unprotect) -> list[str]:
+def build_arguments(command: Protect | Unprotect, *, is_test: bool = False) -> list[str]:
     """Return the arguments of `kage` for a command."""
     if isinstance(command, Unprotect):
         return ["unprotect", *["--keep-address"] * command.keep_address, "--", command.name]
@@ -64,6 +64,8 @@ def build_arguments(command: Protect | Unprotect) -> list[str]:
         options.append("--use-local-data")
     if command.follow:
         options.append("--follow")
+    if is_test:
+        options.append("--test")
     if disks or command.erase_unrecognised:  # With an empty list, even the dry run refuses such a disk.
         options.append(f"--erase-unrecognised={','.join(command.erase_unrecognised)}")
     return ["protect", *options, "--", *command.units]
@@ -77,14 +79,14 @@ def execute(request: GuidedRequest, state_dir: Path) -> list[GuidedRun]:
             _require_idle(state_dir)
             _delete(plan_dir)
             plan_dir.mkdir(mode=0o700)
-            _start(plan_dir, request, request.command)
+            _start(plan_dir, request, request.command, is_test=bool(request.test))
         elif isinstance(request, ConfirmPlan):
             _require_idle(state_dir)
-            command = _find_confirmed(request, _describe(plan_dir))
+            plan = _find_confirmed(request, _describe(plan_dir))
             _delete(run_dir)
             for path in plan_dir.glob("kage.*"):
                 path.unlink()
-            _start(plan_dir.rename(run_dir), request, command)
+            _start(plan_dir.rename(run_dir), request, plan.command, is_test=plan.is_test)
         return [run for run in map(_describe, (plan_dir, run_dir)) if run]
 
 
@@ -100,12 +102,14 @@ def _require_idle(state_dir: Path) -> None:
         raise HostError("another `kage protect` or `kage unprotect` is running", "wait until it has ended")
 
 
-def _find_confirmed(request: ConfirmPlan, plan: GuidedRun | None) -> Protect | Unprotect:
-    if plan is None or plan.id != request.id or plan.state != "done":
+def _find_confirmed(request: ConfirmPlan, plan: GuidedRun | None) -> GuidedRun:
+    if plan is not None and plan.id != request.id:
+        raise HostError(f"a later plan of {plan.user} has replaced this plan", "review the plan again")
+    if plan is None or plan.state != "done":
         raise HostError("this plan has failed, or has been replaced or used", "review the plan again")
     for node, disk in find_mistyped_disks(plan, request.disks).items():
         raise HostError(f"the plan formats {disk} on {node}", "type the name of that disk to confirm")
-    return plan.command
+    return plan
 
 
 def _delete(directory: Path) -> None:
@@ -113,9 +117,14 @@ def _delete(directory: Path) -> None:
         shutil.rmtree(directory)
 
 
-def _start(directory: Path, request: StartPlan | ConfirmPlan, command: Protect | Unprotect) -> None:
-    is_plan, (verb, *arguments) = directory.name == _PLAN, build_arguments(command)
-    run = GuidedRun(id=request.id, user=request.user, time=time.time(), command=command, is_plan=is_plan)
+def _start(
+    directory: Path, request: StartPlan | ConfirmPlan, command: Protect | Unprotect, *, is_test: bool
+) -> None:
+    is_plan = directory.name == _PLAN
+    verb, *arguments = build_arguments(command, is_test=is_test)
+    run = GuidedRun(
+        id=request.id, user=request.user, time=time.time(), command=command, is_plan=is_plan, is_test=is_test
+    )
     replace_file(directory / "kage.json", msgspec.json.encode(run))
     _progress_path(directory).write_bytes(b"")
     if record := load_record(directory / "record.json"):  # The run starts with the steps of its plan.
@@ -138,7 +147,7 @@ def _describe(directory: Path) -> GuidedRun | None:
         run,
         state=state,
         record=record,
-        command_line=shlex.join(["kage", *build_arguments(run.command)]),
+        command_line=shlex.join(["kage", *build_arguments(run.command, is_test=run.is_test)]),
         output=detached.read_output(base) or "",
         disks=load_plan(directory / "plan.json").disks,
     )

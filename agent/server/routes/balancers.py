@@ -42,7 +42,7 @@ class DrainBody(msgspec.Struct, forbid_unknown_fields=True):
     """The request body to start or end the draining of a load balancer backend."""
 
     member: str  # The backend's address and port, or only its address.
-    end: bool = False  # End the drain, so that the backend receives requests again.
+    end: bool = False  # End the drain, so that the backend receives requests while it is healthy.
     now: bool = False  # Move the backend's existing clients to other backends immediately.
     for_s: float | None = None  # Duration of the drain. None means until an operator ends it.
 
@@ -238,16 +238,16 @@ def _cached_names(pool_reports: Sequence[PoolReport]) -> list[str]:
 def _empty_pool_warnings(pool_reports: Sequence[PoolReport], member: str) -> list[str]:
     """Return a warning for each active pool in which no backend other than `member` is up."""
     served = [pool.nodes[pool.owner] for pool in pool_reports if pool.owner in pool.nodes]
-    empty = {
-        details.pool
-        for details in served
-        if all(backend.state != "up" or backend.name == member for backend in details.members)
-    }
+    empty = {details.pool for details in served if _healthy_names(details) <= {member}}
     return [
         f"no other backend of {name} is up, so new clients receive an error. To undo the drain, run: "
         f"kage drain {shell_word(member)} --end"
         for name in sorted(empty)
     ]
+
+
+def _healthy_names(details: PoolDetails) -> set[str]:
+    return {member.name for member in details.members if member.state == "up"}
 
 
 def _backend_names(pool: PoolReport) -> set[str]:
@@ -293,8 +293,16 @@ async def query_pools(
             owner = owners[hierarchy]
             if owner in by_node and by_node[owner].gateways:
                 by_node[owner] = sum_gateways(by_node[owner], by_node.values())
+            up = _healthy_names(by_node[owner]) if owner in by_node else set()
             reports.append(
-                PoolReport(tag=tag, hierarchy=hierarchy, owner=owner, nodes=by_node, troubles=troubles)
+                PoolReport(
+                    tag=tag,
+                    hierarchy=hierarchy,
+                    owner=owner,
+                    nodes=by_node,
+                    troubles=troubles,
+                    last_backend=up.pop() if len(up) == 1 else msgspec.UNSET,
+                )
             )
     return reports
 

@@ -30,6 +30,7 @@ class PlanBody(msgspec.Struct, forbid_unknown_fields=True):
 
     node: str
     command: Protect | Unprotect
+    test: bool = False  # After `kage protect`, switch the service over and back.
 
 
 class ConfirmBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -94,9 +95,9 @@ class ProtectionEndpoints:
         except HttpError as error:
             return to_json({"error": error.error, "hint": error.hint, "fields": []}, 400)
         id_, user = secrets.token_hex(8), current_caller()
-        return await self._start(
-            body.node, StartPlan(hierarchy="any", id=id_, user=user, command=body.command)
-        )
+        test = isinstance(body.command, Protect) and body.test
+        plan = StartPlan(hierarchy="any", id=id_, user=user, command=body.command, test=test or msgspec.UNSET)
+        return await self._start(body.node, plan)
 
     async def confirm(self, request: Request) -> Response:
         """Start the command of a dry run."""

@@ -31,7 +31,7 @@ pytestmark = pytest.mark.slow
 BALANCER_OUTPUT = """\
 shop  served by db-01  lb-web of groupware, 2 requests queued
   BACKEND         STATE  WEIGHT    REQUESTS  IN FLIGHT  RESPONSE TIME
-  10.0.3.21:8080  up     1         1200      3 of 50    41 ms
+  10.0.3.21:8080  up     1         1200      3 of 50    41 ms          the last backend that is up
   10.0.6.21:8080  down   50% of 1  0         0          -              Connection refused; db-02: up
   rules: closed off
 """
@@ -157,6 +157,19 @@ def test_draining_last_healthy_backend_prints_warning(kage: Kage, capsys: pytest
     for arguments, warns in (((FIRST,), True), ((SECOND,), False), ((FIRST, "--end"), False)):
         assert kage("drain", *arguments) == 0
         assert ("no other backend of shop is up" in capsys.readouterr().out) is warns
+
+
+@pytest.mark.parametrize(("state", "is_last"), [("up", False), ("draining", True), ("down", True)])
+def test_last_healthy_backend_is_marked_before_its_drain(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], *, state: str, is_last: bool
+) -> None:
+    agent.details = {
+        "db-01": kit_details(**balancer_details(state)),
+        "db-02": kit_details(**balancer_details()),
+    }
+    assert kage("pools") == 0
+    marked = [line for line in capsys.readouterr().out.splitlines() if "the last backend" in line]
+    assert [line.split()[0] for line in marked] == [FIRST] * is_last
 
 
 def test_rule_switch_is_sent_to_every_node(
