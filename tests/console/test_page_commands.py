@@ -10,11 +10,21 @@ from msgspec import structs
 from agent.api.reports import TaskView
 from agent.api.reports.condition_view import ConditionView
 from agent.core.messages import AskKit, BringInService, TakeOutOfService
+from agent.i18n import texts
 from tests.api.example_reports import hierarchy, resources, status
-from tests.api.mirror_reports import DISK, IN_SYNC, mirrored, replica_view, source_details, target_details
-from tests.api.pool_reports import managed_pool
+from tests.api.mirror_reports import (
+    DISK,
+    IN_SYNC,
+    kit_details,
+    mirrored,
+    replica_view,
+    source_details,
+    target_details,
+)
+from tests.api.pool_reports import FIRST, SECOND, balancer_details, managed_pool, with_balancer
 from tests.console.browser_pages import ConsolePage, open_page
 from tests.console.conftest import Node
+from tests.console.guided_session import save_pictures
 from tests.support.messages import english
 
 pytestmark = pytest.mark.slow
@@ -185,3 +195,51 @@ def test_guest_sees_no_command_buttons(node: Node, browser: Any) -> None:
     )
     page.close()
     assert names == ["日本語", english("page.sign-out"), english("page.summary")]
+
+
+def test_drain_warns_of_last_backend_and_shows_its_stages(node: Node, browser: Any) -> None:
+    def report(**second: str) -> None:
+        members = [{"name": FIRST, "state": "up"}, {"name": SECOND, **second}]
+        node.agent.details = dict.fromkeys(("db-01", "db-02"), kit_details(pool="shop", members=members))
+
+    node.agent.statuses = [with_balancer(status())]
+    report(state="up")
+    window = ConsolePage(browser, node)
+    page, warning = window.page, english("page.drain-last", pools="shop")
+    window.go_to("pools")
+    page.get_by_role("button", name=f"Drain… {FIRST}").click()
+    page.wait_for_selector("dialog .main:enabled")
+    assert warning not in page.inner_text("dialog")
+    report(state="draining", drain="sessions")  # Another operator drains the other backend.
+    window.wait_for(warning)
+    save_pictures(page, "last-backend")
+    page.keyboard.press("Escape")
+    window.wait_for("draining: waiting for sessions")
+    report(state="drained", drain="done")
+    page.locator("td").get_by_text("drained and ready to stop").wait_for()
+    page.close()
+    assert window.errors == []
+
+
+def test_double_click_sends_once_and_result_is_japanese_and_shown_at_once(node: Node, browser: Any) -> None:
+    def report(state: str) -> None:
+        node.agent.details = dict.fromkeys(("db-01", "db-02"), kit_details(**balancer_details(state)))
+
+    node.agent.statuses = [with_balancer(status())]
+    report("drained")
+    window, japanese = ConsolePage(browser, node, locale="ja-JP"), texts("ja").page
+    page, sent = window.page, list[str]()
+    page.add_init_script("window.setInterval = () => {}")  # No periodic poll can refresh the backends.
+    page.reload()
+    page.on("request", lambda request: request.method == "POST" and sent.append(request.url))
+    window.go_to("pools")
+    button = page.get_by_role("button", name=f"{japanese['end-drain']} {SECOND}")
+    button.wait_for()
+    page.route("**/drain", lambda route: (report("up"), route.continue_()))
+    button.dblclick()
+    window.wait_for(f"{SECOND} のドレインの解除を受け付けました。")
+    page.locator(f"tr:has-text('{SECOND}') button:enabled").get_by_text(f"{japanese['drain']}…").wait_for()
+    save_pictures(page, "result-ja")
+    page.close()
+    assert len(sent) == 1
+    assert window.errors == []

@@ -9,12 +9,13 @@ import { summary, worstSummary } from "./health.js";
 import { Live } from "./live.js";
 import { Overview } from "./overview.js";
 import { Pools, hasPools } from "./pools.js";
+import { resultText } from "./results.js";
 import { Data, History, Nodes } from "./screens.js";
 import { resetTab, updateTab, shape } from "./shapes.js";
 import { SessionError, SignIn, SignOut, redeemLink } from "./sign-in.js";
 import { DAY_S } from "./strip.js";
 import { Topology } from "./topology.js";
-import { LANGUAGES, initialLanguage, duration, loadLanguages, responseText, setLanguage, t, catalogue } from "./words.js";
+import { LANGUAGES, initialLanguage, duration, loadLanguages, setLanguage, t, catalogue } from "./words.js";
 
 const SCREENS = { overview: Overview, topology: Topology, history: History, data: Data, pools: Pools, nodes: Nodes, applications: Applications, configuration: Build };
 // The reports that each screen polls in addition to the streamed status.
@@ -31,7 +32,7 @@ const MAX_MIRROR_AGE_MS = 5000;
 let clearResultTimer;
 /** Return the part of the model that belongs to one session. */
 const sessionState = () => ({
-  live: null, sessionError: null, topologyReports: {}, service: null, events: [], availability: null, timelines: [], drills: [], mirrors: null, mirrorsAt: 0, pools: null, instances: null, tasks: [],
+  live: null, sessionError: null, pendingCommands: new Map(), topologyReports: {}, commandsEnded: 0, service: null, events: [], availability: null, timelines: [], drills: [], mirrors: null, mirrorsAt: 0, pools: null, instances: null, tasks: [],
   hosts: null, runs: null, planId: null, ownPlan: null, onlyProblems: false, zoom: null, dialog: null, result: "", done: null,
 });
 const model = {
@@ -59,19 +60,12 @@ const model = {
   },
   showService(service) { this.set({ service }); refreshAvailability(); },
   /** Send a command and show the response for 15 s, or until the predicate `done` is true for a new status.
-   * A command that gets no response is not retried, because it may already have started. */
-  async sendCommand(target, body, { timeoutMs, done = null, avoidNode } = {}) {
-    clearTimeout(clearResultTimer);
-    this.set({ result: t("asked"), done: null });
-    try {
-      const response = await this.live.request(target, body, timeoutMs, avoidNode);
-      const result = await response.json();
-      this.showResult(responseText(result), response.ok ? done : null);
-      return result;
-    } catch {
-      this.showResult(t("unanswered"));
-      return null;
-    }
+   * A command that gets no response is not retried, because it may already have started. One that is under way is not sent again. */
+  sendCommand(target, body, options = {}) {
+    const { pendingCommands } = this;
+    const key = JSON.stringify([target, body]);
+    if (!pendingCommands.has(key)) pendingCommands.set(key, runCommand(target, body, options).finally(() => pendingCommands.delete(key)));
+    return pendingCommands.get(key);
   },
   showResult(result, done = null) {
     this.set({ result, done });
@@ -79,6 +73,19 @@ const model = {
     clearResultTimer = setTimeout(() => this.set({ result: "", done: null }), 15000);
   },
 };
+
+async function runCommand(target, body, { timeoutMs, done = null, avoidNode }) {
+  const { live } = model;
+  clearTimeout(clearResultTimer);
+  model.set({ result: t("asked"), done: null });
+  const response = await live.request(target, body, timeoutMs, avoidNode).catch(() => null);
+  const result = await response?.json().catch(() => null) ?? null;
+  if (live !== model.live) return null; // The result is not for the user who has signed in since.
+  model.commandsEnded++;
+  model.showResult(result ? resultText(target, body, result) : t("unanswered"), response?.ok ? done : null);
+  refreshReports();
+  return result;
+}
 
 function Header() {
   const { live, status, stale } = model;
@@ -208,5 +215,7 @@ setInterval(() => { if (model.stale) draw(); }, 1000); // While connected, the s
 setInterval(refreshScreenReports, POLL_INTERVAL_MS);
 setInterval(refreshMirrors, MIRROR_POLL_INTERVAL_MS);
 setInterval(() => { if (model.status && !model.stale && !document.hidden) refreshHistory(); }, HISTORY_POLL_INTERVAL_MS);
+// The second click of a double click would repeat a command, or hit the button that has taken its place.
+addEventListener("click", (event) => { if (event.detail > 1 && event.target.closest(".btn")) { event.preventDefault(); event.stopPropagation(); } }, true);
 addEventListener("beforeunload", (event) => { if (hasDraft(model)) event.preventDefault(); });
 route();

@@ -21,13 +21,13 @@ const MAX_FAULTS = 4; // Beyond this number, only the services that are down or 
 const MAX_CHILDREN = 8; // Beyond this number, only the children that are not healthy are drawn until the user expands the list.
 const DENSE_FROM_NODES = 7;
 
-/** Poll the reports that the status lacks, and poll at once when a node or an owner changes. */
+/** Poll the reports that the status lacks, and poll at once after a command, or when a node or an owner changes. */
 function usePolling(model) {
   const { status } = model;
   const resources = status.hierarchies.flatMap((hierarchy) => hierarchy.resources);
   const needed = { topology: true, pools: resources.some(({ kit }) => kit === "haproxy"), instances: status.pools?.length };
   const names = Object.keys(needed).filter((name) => needed[name]);
-  const changes = JSON.stringify([names, status.node, status.nodes.map(({ standing, comm }) => [standing, comm]), status.hierarchies.map(({ owner, verdict }) => [owner, verdict.id])]);
+  const changes = JSON.stringify([names, model.commandsEnded, status.node, status.nodes.map(({ standing, comm }) => [standing, comm]), status.hierarchies.map(({ owner, verdict }) => [owner, verdict.id])]);
   useEffect(() => {
     let isActive = true;
     names.forEach(async (name) => {
