@@ -108,3 +108,9 @@ def test_results_count_the_judged_trials_and_list_the_others() -> None:
     assert "Commands: 1 cured, 1 failed, 0 only inspect; 0 faults without one" in lines
     assert "False pages: 1 in 1 harmless events" in lines
     assert lines[-1] == "Not judged, because a step failed: third"
+
+
+def test_cause_that_is_known_after_the_page_still_needs_a_page() -> None:
+    early = replace(GOOD, page="app is down", trusted_page="app is down")
+    assert judge(early, PATTERNS, "cured", is_known_after_page=True).misses == []
+    assert judge(replace(early, page=""), PATTERNS, "cured", is_known_after_page=True).misses == ["no page"]
