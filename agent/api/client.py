@@ -186,6 +186,26 @@ class AgentClient:
             _with_overrides("/v1/config/apply", allow), msgspec.json.encode(body), ChangeReport
         )
 
+    def roll_back_config(
+        self,
+        number: int,
+        *,
+        dry_run: bool,
+        overwrite: bool = False,
+        lose_quorum: bool = False,
+        timeout_ms: int | None = None,
+        allow: Collection[str] = (),
+    ) -> ChangeReport:
+        """Activate version `number` of the local node's history, with the options of `apply_config`.
+
+        Without "detach-data", it is also rejected if it deletes a service whose data stays on a mirror.
+        """
+        body = {"dry_run": dry_run, "overwrite": overwrite, "lose_quorum": lose_quorum}
+        target = _with_overrides(f"/v1/config/versions/{number}/rollback", allow)
+        return self._post_command(
+            target, msgspec.json.encode({**body, "timeout_ms": timeout_ms}), ChangeReport
+        )
+
     def config_change(self, change: str) -> ChangeReport:
         """Return the current result of the configuration change with this id, or of the "latest" one."""
         return self._get(f"/v1/config/changes/{_path_segment(change)}", ChangeReport)

@@ -9,7 +9,6 @@ Invariants:
 
 from __future__ import annotations
 
-import difflib
 import itertools
 import tomllib
 from collections import Counter
@@ -23,7 +22,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.config.aliases import aliases_of
-from agent.config.deletion import delete_hierarchy
+from agent.config.deletion import delete_hierarchy, without_comments
 from agent.config.edit import with_nodes
 from agent.config.errors import ConfigError, Problem
 from agent.config.form_values import Entry, choices_of, from_entry, to_entry, to_text
@@ -39,6 +38,7 @@ from agent.config.schema.balancer_pools import Pool
 from agent.config.tables import HierarchyTable, Name, PathTable, ResourceTable
 from agent.config.toml.editor import ConfigEditError, TomlEditor
 from agent.config.toml.host_port import HostPort
+from agent.config.toml.lines import diff_lines
 from agent.config.toml.positions import KeyPath, show_key
 from agent.config.toml.reader import Parameter, inner_table, parameters_of
 from agent.config.toml.spelling import fold
@@ -57,6 +57,7 @@ _MAIN_KEYS = {
     "route": ("route_tables",),
     "target-group": ("instances",),
 }
+_PROBE_LISTS = ("probe_exclude", "probe_include")  # The keys of a hierarchy that list its resources.
 _MAX_STEM_LENGTH = 58  # This leaves room for a number in a proposed name.
 
 
@@ -136,6 +137,8 @@ class Draft(msgspec.Struct, frozen=True, kw_only=True):
     join_refusal: dict[str, Any] | None = None  # The error of `depends_on` as a phrase, if a join is unsafe.
     wait_for: list[str] = []  # The request's `wait_for` that avoids that join.
     taken_addresses: dict[str, dict[str, Any]] = {}  # By key, the errors about addresses in use, as phrases.
+    # By tag and unit, the command that removes the start guard which an active resource would leave behind.
+    guards: dict[str, dict[str, str]] = {}
 
 
 class _Slot(NamedTuple):
@@ -154,7 +157,7 @@ class _Slot(NamedTuple):
 class Form:
     """The form that a request selects. The methods block, and raise ConfigEditError for a bad request."""
 
-    def __init__(self, request: FormRequest, kits: Kits) -> None:
+    def __init__(self, request: FormRequest, kits: Kits, active_nodes: Sequence[str] = ()) -> None:
         self._request, self._kits, self._table = request, kits, tuple(request.table)
         self._document, self._outline = _read(request.text)
         self._masked = tomllib.loads(redact_toml(request.text, kits))
@@ -162,6 +165,7 @@ class Form:
         fixed = parameters_of(PathTable)
         paths = self._outline.comm_path.values()
         self._nodes = [*{node: None for addresses in paths for node in addresses if node not in fixed}]
+        self._nodes = self._nodes or list(active_nodes)  # Only the comm paths of a text list its nodes.
         cluster = self._outline.cluster
         self._runners = [node for node in self._nodes if node not in (*cluster.witnesses, *cluster.workers)]
         existing = self._table[:-2] if self._is_new else self._table
@@ -205,7 +209,7 @@ class Form:
         draft = Draft(text=request.text, outline=self._outline, runners=self._runners)
         errors = dict(self._check_entries(table))
         if NEW in errors:  # The mistakes in the other fields are found under a provisional name.
-            table = (*table[:-1], _find_unused_name(_lookup(self._document, table[:-1]) or {}, "new"))
+            table = (*table[:-1], _find_unused_name(self._find_namesakes(), "new"))
         is_deletion = request.delete and table and not self._is_new
         text = written = self._delete() if is_deletion else self._write(table, skipped=errors.keys())
         unusable = list(self._find_new_unusable(text, region))
@@ -227,9 +231,9 @@ class Form:
             errors = dict(self._find_table_errors(table, problems, active)) | dict(found) | errors
         if errors:
             return replace(draft, errors=errors)
-        diff = list(difflib.unified_diff(active.text.splitlines(), text.splitlines(), n=2, lineterm=""))
+        diff = diff_lines(active.text, text)
         draft = replace(draft, absorbed=absorbed, joined=str(table[1]) if absorbed else "")
-        return replace(draft, text=text, problems=problems, outline=_read(text)[1], diff=diff[2:])
+        return replace(draft, text=text, problems=problems, outline=_read(text)[1], diff=diff)
 
     def _find_field_errors(
         self, table: KeyPath, problems: Sequence[Problem], *, is_related: bool
@@ -273,7 +277,19 @@ class Form:
             prefix = candidates[problem.key]
             slots = [slot for slot in self._slots if slot.path[: len(prefix)] == prefix]
             if problem.key not in known:
-                yield _find_culprit(slots, self._request.values, problem).field.key, problem.message
+                is_own = prefix or problem.key == show_key(table)
+                text = problem.message if is_own else f"{problem.key}: {problem.message}"
+                yield _find_culprit(slots, self._request.values, problem).field.key, text
+
+    def _find_namesakes(self) -> dict[object, KeyPath]:
+        """Return, by name, the tables whose names a new table must not have."""
+        if self._table[2:3] == ("resource",):
+            patterns = ["*.*.resource.*"]
+        else:
+            patterns = [f"{self._table[0]}.*"]
+            patterns += ["pool.*.resource"] * (self._table[0] == "hierarchy")  # These are the managed pools.
+        paths = (path for pattern in patterns for path, _ in find_tables(self._document, pattern))
+        return {path[len(self._table) - 1]: path for path in paths}
 
     def _check_entries(self, table: KeyPath) -> Iterator[tuple[str, str]]:
         """Yield the key and the error of each field whose entry cannot be written."""
@@ -282,6 +298,8 @@ class Form:
             yield from ((NEW, problem.message) for problem in problems.sorted())
             if _lookup(self._document, table) is not None:
                 yield NEW, f"{show(table[-1])} already exists. Choose another name."
+            elif other := self._find_namesakes().get(table[-1]):
+                yield NEW, f"{other[0]} {show(other[1])} already uses this name. Choose another name."
         slots = self._slots_by_key
         for key, entry in self._request.values.items():
             if key not in slots or type(entry) is not type(slots[key].field.value):
@@ -312,7 +330,8 @@ class Form:
         return editor.text()
 
     def _delete(self) -> str:
-        editor, table = TomlEditor(self._request.text), self._table
+        table = self._table
+        editor = TomlEditor(without_comments(self._request.text, table))
         if len(table) == 2 and table[0] == "hierarchy":
             delete_hierarchy(editor, table[1])
             return editor.text()
@@ -324,6 +343,10 @@ class Form:
                 tags = dict.fromkeys([*resource.depends_on, *resources[table[3]].depends_on])
                 remaining = [other for other in tags if other != table[3]]
                 _update(editor, (*table[:3], tag, "depends_on"), remaining or None, keep=4)
+        for key in _PROBE_LISTS if resources else ():
+            listed = _lookup(editor.values, (*table[:2], key))
+            if isinstance(listed, list) and table[3] in listed:
+                _update(editor, (*table[:2], key), [tag for tag in listed if tag != table[3]] or None, keep=2)
         return editor.text()
 
     def _build_slots(self) -> Iterator[_Slot]:
@@ -345,7 +368,7 @@ class Form:
                 others = [other for other in self._outline.hierarchy if other != name]
                 tags = list(self._outline.hierarchy.get(name, DraftHierarchy()).resource)
                 choices = {"nodes": self._runners, **dict.fromkeys(("after", "waits_for", "avoid"), others)}
-                choices |= dict.fromkeys(("probe_exclude", "probe_include"), tags)
+                choices |= dict.fromkeys(_PROBE_LISTS, tags)
                 for slot in self._slots_of(HierarchyTable, ()):
                     if slot.field.key != "defaults":  # The key has no effect, and stays as the text has it.
                         yield _change(slot, choices=choices.get(slot.field.key, slot.field.choices))
@@ -361,9 +384,8 @@ class Form:
         if self._is_new:
             summary = kit.summary if kit else ""
             yield _change(kit_slot, section="", required=True, choices=list(self._kits), help=summary)
-            tags = {path[-1] for path, _ in find_tables(self._document, "*.*.resource.*")}
             stem = f"{kind}-{self._table[1]}"[:_MAX_STEM_LENGTH]
-            yield _name_slot(_find_unused_name(tags, stem) if kit else "")
+            yield _name_slot(_find_unused_name(self._find_namesakes(), stem) if kit else "")
         if kit is None:
             return
         shared, overrides = list(self._slots_of(kit.Parameters, ())), list[_Slot]()

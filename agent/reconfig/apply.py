@@ -134,6 +134,11 @@ class ConfigCoordinator:
         """Return whether a cluster-wide change is in progress, so that the nodes are expected to differ."""
         return bool(self._busy_with()) or self._participant.is_settling
 
+    @property
+    def base_digest(self) -> str:
+        """Return the digest of the text that the next change replaces, which may await a restart."""
+        return self._participant.lineage().text_digest
+
     async def run(self) -> None:
         """Load the version history, then catch up with peers and check for drift until cancelled."""
         await self._history.open(self._context.config)

@@ -26,6 +26,7 @@ from agent.server.routes.plan import PlanEndpoints
 from agent.server.routes.protection import ProtectionEndpoints
 from agent.server.routes.quorum import QuorumEndpoints
 from agent.server.routes.tasks import TaskEndpoints
+from agent.server.routes.versions import VersionEndpoints
 
 
 def operations(backend: Backend, api: ClusterEndpoints) -> tuple[Operation, ...]:
@@ -40,6 +41,7 @@ def operations(backend: Backend, api: ClusterEndpoints) -> tuple[Operation, ...]
     async def list_backups(_request: Request) -> Response:
         return to_json(await services.backups.cluster_backups())
 
+    config = ConfigEndpoints(reports, services.reloader, services.config_coordinator)
     return (
         *api.operations(),
         *admin_auth.operations(with_timeout),
@@ -61,7 +63,6 @@ def operations(backend: Backend, api: ClusterEndpoints) -> tuple[Operation, ...]
         *FormEndpoints(reports, services.hosts).operations(guard),
         *ProtectionEndpoints(reports, services.hosts).operations(guard),
         *QuorumEndpoints(services.forced_quorum).operations(),
-        *ConfigEndpoints(reports, services.reloader, services.config_coordinator).operations(
-            with_timeout, guard
-        ),
+        *config.operations(with_timeout, guard),
+        *VersionEndpoints(reports, services.config_coordinator, config).operations(guard),
     )

@@ -213,7 +213,7 @@ class FakeAgent:
         )
 
     def active_config(self) -> Any:
-        return SimpleNamespace(text=TEXT, borne=())
+        return SimpleNamespace(text=TEXT, borne=(), resources={})
 
     def parameters(self, tag: str, role: str) -> dict[str, dict[str, str]]:
         token = '"s3cret-token"' if role == "administrator" else '"(hidden)"'
@@ -315,6 +315,8 @@ class _Reloader(_Service):
 
 
 class _ConfigCoordinator(_Service):
+    base_digest = ""
+
     def __init__(self, agent: FakeAgent) -> None:
         super().__init__(agent)
         self.versions = Versions(Path("/nowhere"))

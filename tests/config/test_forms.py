@@ -278,6 +278,48 @@ def test_deleted_resource_passes_its_dependencies_on():
     assert "hierarchy" not in tomllib.loads(submit(APP, delete=True).text)
 
 
+def test_deletion_removes_the_comments_of_its_table_and_its_tag_from_the_probe_lists():
+    lists = 'probe_exclude = ["vip", "db"]\nprobe_include = ["web"]\n'
+    text = TEXT.replace("[hierarchy.app]\n", f"# The application.\n[hierarchy.app]\n{lists}")
+    for table in (VIP, WEB):
+        draft = submit(table, text=text, delete=True)
+        text = draft.text
+        assert draft.problems == []
+    assert (table_in(text, APP)["probe_exclude"], "probe_include" in text) == (["db"], False)
+    assert ("# The address." in text, "# The application." in text) == (False, True)
+    comments = [line for line in submit(APP, text=text, delete=True).text.splitlines() if line[:1] == "#"]
+    assert comments == ["# The head of the file.", "# The networks.", "# The end of the file."]
+
+
+OTHER = """[hierarchy.other]
+nodes = ["a"]
+resource.new = { kit = "ip", address = "10.1.0.11/32", device = "eth0" }
+"""
+
+
+@pytest.mark.parametrize(
+    "text", [TEXT + OTHER, TEXT.replace("[hierarchy.app]\n", f"{OTHER}[hierarchy.app]\n")]
+)
+def test_clash_with_another_hierarchy_is_reported_at_its_field_and_names_that_hierarchy(text):
+    values = {NEW: "new", "kit": "ip", "address": "10.1.0.12/32", "device": "eth0"}
+    errors = submit(ADDED, values, text).errors
+    assert (list(errors), 'hierarchy "other"' in errors[NEW]) == ([NEW], True)
+    errors = submit(ADDED, values | {NEW: "second", "address": "10.1.0.11/32"}, text).errors
+    assert (list(errors), "hierarchy.other.resource.new" in errors["address"]) == (["address"], True)
+
+
+def test_hierarchy_with_the_name_of_a_managed_pool_is_reported_at_its_name():
+    text = TEXT + '[pool.shop.resource.worker]\nkit = "systemd"\nunit = "shop.service"\n'
+    assert 'pool "shop"' in submit(["hierarchy", NEW], {NEW: "shop", "nodes": ["a"]}, text).errors[NEW]
+
+
+def test_first_comm_path_of_a_draft_asks_for_the_addresses_of_the_active_nodes():
+    text = submit(["comm_path", "one"], delete=True).text
+    values = {NEW: "two", "a": "10.0.1.1", "b": "10.0.1.2", "priority": "1"}
+    draft = Form(FormRequest(text, ["comm_path", NEW], values), KITS, ["a", "b"]).submit(ACTIVE)
+    assert (draft.errors, draft.problems) == ({}, [])
+
+
 def test_extension_asks_for_the_values_that_differ_between_nodes():
     example, name = (ROOT / "examples/garoon/cluster.toml").read_text(), ["hierarchy", "groupware"]
     alone = submit(name, {"nodes": ["db-01"]}, example).text

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import tomllib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, contextmanager
 from pathlib import Path
 from typing import Any
@@ -47,6 +47,7 @@ def stand_in(real: Any, running: set[tuple[str, str]], created: set[str]) -> typ
     class StandIn(Kit[Any]):
         kind, summary, Parameters, replicated = real.kind, real.summary, real.Parameters, real.replicated
         touches, can_check, can_recover = real.touches, real.can_check, real.can_recover
+        is_application = real.is_application
 
         async def restore(self) -> None:
             running.add((self.tools.node, self.tools.tag))
@@ -101,6 +102,7 @@ class ReferenceCluster:
             ]
             backend = build_backend(first.agent, first.services)
             self.settings, self.agent = backend.reports.console(), first.agent
+            self._loop, self._coordinator = asyncio.get_running_loop(), first.services.config_coordinator
             async with asyncio.TaskGroup() as group:
                 group.create_task(serve_console(backend, self.home / "console"))
                 group.create_task(server.serve(self.home / "console/agent.sock"))
@@ -111,19 +113,30 @@ class ReferenceCluster:
         right = tokens.encode_token(tokens.issue_token("right", user, role), admin_secret)
         return tokens.encode_token(tokens.issue_token("link", user, role, node=NODES[0], right=right), secret)
 
+    def apply(self, text: str) -> None:
+        """Apply a configuration to both nodes, as `kage config apply` would."""
+        wait_until(lambda: not self._coordinator._busy_with())
+        change = self._coordinator.apply(text, dry_run=False)
+        result = asyncio.run_coroutine_threadsafe(change, self._loop).result()
+        assert result.accepted, result.text
+        wait_until(lambda: self.files() == [text] * 2 and not self._coordinator._busy_with())
+
     def files(self) -> list[str]:
         """Return the text of each node's configuration file."""
         return [(self.home / node / "cluster.toml").read_text() for node in NODES]
 
 
 @contextmanager
-def reference_cluster(home: Path, tables: str = "") -> Iterator[ReferenceCluster]:
-    """Run the cluster in a thread for the duration of the block. `tables` are added to its configuration."""
+def reference_cluster(home: Path, tables: str = "", kinds: Sequence[str] = ()) -> Iterator[ReferenceCluster]:
+    """Run the cluster in a thread for the duration of the block.
+
+    `tables` are added to its configuration. `kinds` are the kits that it needs beyond those of the example.
+    """
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ports, "FIRST_PORT", free_port(consecutive=2))
         patch.setattr(actions, "execute", survey)
         cluster, created = ReferenceCluster(home, tables), set[str]()
-        for kind in {table["kit"] for table in HIERARCHY["resource"].values()}:
+        for kind in {*kinds, *(table["kit"] for table in HIERARCHY["resource"].values())}:
             patch.setitem(kits()._loaded, kind, stand_in(kits()[kind], cluster.running, created))
         with server_thread(cluster.run(), wait_until_port_listens(ports.FIRST_PORT)):
             wait_until(lambda: not cluster.agent.rpc.unavailable_reason(NodeId(NODES[1])))
@@ -223,6 +236,7 @@ def build_reference_hierarchy(user: Keyboard, look: Callable[[str], None]) -> No
     user.fill({f"resource.mirror-dir1.node.{second}.disk": DISKS[second]})
     look("extend")
     user.confirm()
+    page.wait_for_selector("#draft:focus")  # The button that opened the form is gone.
     look("draft")
     user.open("review")
     page.wait_for_selector("dialog .main:enabled")

@@ -114,9 +114,8 @@ def test_text_stays_text_and_stale_draft_is_refused(cluster, browser):
 
     late.wait_for(english("page.draft-outdated"))
     late_user.open("review")
-    with late.page.expect_response("**/config/apply") as response:
-        late_user.press(late_user.text("apply"))
-    assert response.value.status == 409
+    late.wait_for("your change is based on an outdated configuration")
+    assert late.page.is_disabled("dialog .main")
     late.page.close()
     assert window.errors == []
     for text in cluster.files():
@@ -257,7 +256,8 @@ def test_form_neither_changes_other_values_nor_hides_an_error(cluster, browser):
     page, user, held = window.page, Keyboard(window.page), {}
     active = {"digest": "1", "text_digest": "old", "text": cluster.text + APP}
     page.route("**/v1/config", lambda route: route.fulfill(json=active), times=1)
-    page.route("**/v1/config/plan", lambda route: route.fulfill(json={"hierarchies": [], "remarks": []}))
+    plan = {"hierarchies": [], "remarks": [], "interruptions": []}
+    page.route("**/v1/config/plan?*", lambda route: route.fulfill(json=plan))
     page.route("**/v1/config/apply", lambda route: route.abort())
     window.go_to("configuration")
     page.wait_for_selector("#draft")

@@ -60,7 +60,7 @@ role rule service services severity silent source standing state switchback tabl
 to unheard until untrusted_proxy up user values verb version workers zone
 changes returns_to volume withheld
 backup blocked from_cluster restored undo label
-forward killed last_backend
+forward killed last_backend config_text_digest
 """
 SCRIPT = f"""#!/bin/sh
 up=$0.$KAGE_TAG

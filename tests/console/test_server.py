@@ -151,7 +151,11 @@ def test_forms_restart_evacuation_and_mirror_creation_require_an_administrator(n
     node.agent.statuses = [mirrored("db-01", "db-02")]
     with_token = {
         **dict.fromkeys(("/v1/config/form", "/v1/config/edit"), b'{"text": ""}'),
-        **dict.fromkeys(("/v1/config/hosts", "/v1/protection")),
+        **dict.fromkeys(
+            ("/v1/config/hosts", "/v1/protection", "/v1/config/versions", "/v1/config/versions/1")
+        ),
+        **dict.fromkeys(("/v1/config/versions/1/plan", "/v1/config/versions/1/rollback"), b"{}"),
+        "/v1/config/merge": b'{"base": "", "text": ""}',
         "/v1/protection/plan": b'{"node": "db-01", "command": {"verb": "unprotect", "name": "app"}}',
         "/v1/protection/confirm": b'{"node": "db-01", "id": "1"}',
         **dict.fromkeys(

@@ -65,6 +65,24 @@ class VersionView(msgspec.Struct, frozen=True, kw_only=True):
     applied: bool  # True if the version was applied cluster-wide; False if that node's own file was edited.
 
 
+class VersionChanges(msgspec.Struct, frozen=True, kw_only=True):
+    """The differences that concern one version of the history, each as the lines of a unified diff."""
+
+    previous: int | None  # The number of the version before it, or None if the history has none.
+    changes: list[str]  # From that version to this one.
+    rollback: list[str]  # From the active configuration to this version.
+    active_digest: str  # The `text_digest` of that configuration.
+    is_masked: bool  # The diffs lack comments, or values that may be secret.
+
+
+class MergedText(msgspec.Struct, frozen=True, kw_only=True):
+    """An edited text into which the later changes of the active configuration have been merged."""
+
+    text: str
+    has_conflict: bool  # The text has both versions of some lines, between conflict markers.
+    base: ConfigReport  # The active configuration.
+
+
 class ConfigText(msgspec.Struct, frozen=True, kw_only=True):
     """The text of one node's active configuration."""
 

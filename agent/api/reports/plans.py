@@ -76,3 +76,4 @@ class PlanReport(msgspec.Struct, frozen=True, kw_only=True):
     interruptions: list[InterruptionView] | None = None
     # The addresses in use that a configuration change adds. The command then needs `--force`.
     taken_addresses: list[TakenAddressView] | None = None
+    phrase: dict[str, Any] | None = None  # The translatable form of `refused`, if it has one.

@@ -402,6 +402,7 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True):
     # has one node and one resource, and lasts until the fault is over.
     diagnoses: list[Cause] = []
     aws_setup_command: str = ""  # Empty unless `kage init` has created the cluster on AWS.
+    config_text_digest: str = ""  # Unlike `config_digest`, it also covers the comments and the layout.
     separates_output: bool = False  # Every node keeps its applications' output out of its own sentences.
     health: HealthReport | None = None  # None in the response to `GET /v1/status`, which queries no peer.
 

@@ -21,7 +21,6 @@ from pathlib import Path
 from agent.api.client import AgentClient
 from agent.api.reports import ChangeReport
 from agent.api.reports.configuration import APPLIED_WITHIN_S
-from agent.cli.common.merge import merge
 from agent.cli.setup.config import (
     apply_config_text,
     print_diff,
@@ -30,6 +29,7 @@ from agent.cli.setup.config import (
     read_validated_text,
 )
 from agent.config.load import digest_of
+from agent.config.toml.lines import merge, with_line_endings_of
 from agent.system.files.atomic_file import replace_file
 from agent.system.text import sanitize, shell_word
 from agent.terminal import exits
@@ -103,8 +103,8 @@ class _EditSession:
         """Validate the copy, show its plan, and apply it if the operator agrees. Return the exit code."""
         if (text := read_validated_text(self._path)) is None:
             return exits.USAGE
-        text = _with_line_endings_of(self._base, text)
-        if text == _with_line_endings_of(self._base, self._base):
+        text = with_line_endings_of(self._base, text)
+        if text == with_line_endings_of(self._base, self._base):
             report = ChangeReport(accepted=True, text="Nothing to change: the copy equals the configuration.")
             return print_response(report, "", json=self._options.json)
         if (active := self._client.config().text) != self._base:
@@ -117,10 +117,8 @@ class _EditSession:
 
     def _rebase(self, text: str, active: str) -> bool:
         """Merge a concurrent change into the copy, and return whether that caused no conflict."""
-        merged, has_conflict = merge(
-            *(version.replace("\r\n", "\n") for version in (self._base, text, active))
-        )
-        replace_file(self._path, _with_line_endings_of(active, merged).encode(), mode=0o600)
+        merged, has_conflict = merge(self._base, text, active)
+        replace_file(self._path, merged.encode(), mode=0o600)
         self._base = active
         print_error(
             "the active configuration changed during your edit; that change was merged into your copy",
@@ -173,12 +171,6 @@ def _run_editor(editor: list[str], path: Path) -> int:
             with suppress(KeyboardInterrupt):
                 process.wait()
         return process.returncode
-
-
-def _with_line_endings_of(model: str, text: str) -> str:
-    """Undo an editor's conversion of the line endings, and end the text with one."""
-    text = text.replace("\r\n", "\n").removesuffix("\n") + "\n"
-    return text.replace("\n", "\r\n") if "\r\n" in model else text
 
 
 def _ask(question: str, *, default: bool) -> bool:

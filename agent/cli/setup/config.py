@@ -20,7 +20,7 @@ from agent.api.errors import AgentTimeoutError, ApiError, Unreachable
 from agent.api.lookup import find_hierarchy, unknown_name_message
 from agent.api.reports import ChangeReport, ConfigReport, VersionView
 from agent.api.reports.configuration import APPLIED_WITHIN_S
-from agent.api.requests.overrides import DATA_OVERRIDES, DETACH_DATA, TAKE_ADDRESS
+from agent.api.requests.overrides import DATA_OVERRIDES, TAKE_ADDRESS
 from agent.cli.common.arguments import read_options
 from agent.health.goals import Observation
 from agent.system.text import sanitize
@@ -158,25 +158,8 @@ def rollback(options: Namespace) -> int:
         return exits.REFUSED
     if not options.dry_run:
         _await_commit(client, options)
-    if DETACH_DATA not in read_overrides(options) and _report_deleted_services(client, version):
-        return exits.REFUSED
-    return apply_config_text(read_change_options(options), version.text, name=f"version {version.number}")
-
-
-def _report_deleted_services(client: AgentClient, version: VersionView) -> bool:
-    """Print an error if a version dates from the middle of `kage protect`, and return whether it does."""
-    from agent.reconfig.consequences.detached_data import find_deleted_services  # noqa: PLC0415 (slow to load)
-
-    if detached := find_deleted_services(client.config().text, version.text):
-        tags = ", ".join(dict.fromkeys(data.tag for data in detached))
-        paths = ", ".join(dict.fromkeys(str(data.path) for data in detached))
-        print_error(
-            f"version {version.number} would stop and delete {tags}, and leave the data of {paths} unused on "
-            "the mirror; nothing was changed",
-            "to undo `kage protect`, run `kage unprotect`, which moves the data back. To delete the "
-            "resources nevertheless, add --detach-data",
-        )
-    return bool(detached)
+    request = partial(AgentClient.roll_back_config, number=version.number)
+    return _submit_change(read_change_options(options), request, version.text, f"version {version.number}")
 
 
 def _await_commit(client: AgentClient, options: Namespace) -> None:
@@ -219,6 +202,19 @@ def apply_config_text(
     (compare-and-swap). `name` identifies the text in error messages, whose line numbers are increased by
     `line_offset`.
     """
+    request = partial(AgentClient.apply_config, text=text, instead_of=base_digest, name=name)
+    return _submit_change(options, request, text, name, line_offset=line_offset)
+
+
+def _submit_change(
+    options: ChangeOptions,
+    request: Callable[..., ChangeReport],
+    text: str,
+    name: str,
+    *,
+    line_offset: int = 0,
+) -> int:
+    """Call the client's method `request`, which activates `text`, and return the exit code of its result."""
     client, started_at = AgentClient(options.socket, APPLIED_WITHIN_S + 5), time.monotonic()
     if options.dry_run and not options.json:
         print_diff(client.config().text, text, "active", "new")
@@ -226,11 +222,9 @@ def apply_config_text(
     with ProgressLine(enabled=not options.json, interrupt_hint=interrupt_hint) as progress:
         progress.update("validating the configuration on every node")
         submit = partial(
-            client.apply_config,
-            text,
+            request,
+            client,
             dry_run=options.dry_run,
-            instead_of=base_digest,
-            name=name,
             overwrite=options.overwrite,
             lose_quorum=options.force,
             timeout_ms=options.timeout,

@@ -1,4 +1,4 @@
-// Dialog for editing the cluster configuration. A change can be applied only after a successful preview.
+// The text editor for the cluster configuration, and the parts that all changes share. A change can be applied only after a successful preview.
 import { html, useEffect, useState } from "./vendor/htm-preact-3.1.1.js";
 import { Bars } from "./bars.js";
 import { Dialog, noBreak, withCode } from "./dialog.js";
@@ -16,7 +16,7 @@ export async function fetchReport(model, target, body) {
   }
 }
 
-const APPLY_TIMEOUT_MS = 70000;
+export const APPLY_TIMEOUT_MS = 70000;
 const POLL_INTERVAL_MS = 1000;
 
 export const withOverride = (target, takesAddress) => (takesAddress ? `${target}?allow=take-address` : target);
@@ -40,7 +40,7 @@ export async function sendChange(model, target, body) {
   return report;
 }
 
-export const planChange = (model, text) => fetchPlan(model, "/v1/config/plan", { text }, APPLY_TIMEOUT_MS);
+export const planChange = (model, { text, base }) => fetchPlan(model, `/v1/config/plan?instead_of=${base.text_digest}`, { text }, APPLY_TIMEOUT_MS);
 export const isApplicable = (plan, takesAddress) => plan && !plan.refused && !plan.unknown && !plan.quorum_loss && (takesAddress || !plan.taken_addresses);
 
 /** Render what the clients of one hierarchy or pool would notice. A pool has no `prediction`. */
@@ -56,35 +56,64 @@ function ClientEffect({ name, interruptions, prediction = {} }) {
 }
 
 function ClientEffects({ plan }) {
+  if (plan.unknown) return html`<${Predictions} plan=${plan} />`;
   const names = new Set([...plan.interruptions.map(({ name }) => name), ...plan.hierarchies.map(({ hierarchy }) => hierarchy)]);
   return html`${[...names].map((name) => html`<${ClientEffect} key=${name} name=${name} interruptions=${plan.interruptions.filter((item) => item.name === name)}
     prediction=${plan.hierarchies.find(({ hierarchy }) => hierarchy === name)} />`)}<${Predictions} plan=${{ ...plan, hierarchies: [] }} />`;
 }
 
-/** Render the addresses in use that a change adds, and the confirmation without which it cannot be applied. */
+/** Render the addresses in use that a change adds, and any confirmation with which it can be applied nevertheless. */
 function TakenAddresses({ taken, takesAddress, setTakesAddress }) {
   return html`${taken.map(sentence).map(({ lang, text }) => html`<p key=${text} class="lead" lang=${lang}>${shape("osf")} <b>${withCode(text)}</b></p>`)}
-    <label class="toggle"><input type="checkbox" checked=${takesAddress} onChange=${() => setTakesAddress(!takesAddress)} />${t("take-addresses")}</label>`;
+    ${setTakesAddress && html`<label class="toggle"><input type="checkbox" checked=${takesAddress} onChange=${() => setTakesAddress(!takesAddress)} />${t("take-addresses")}</label>`}`;
+}
+
+function Refusal({ plan, advice }) {
+  const { lang, text } = eventText({ phrase: plan.phrase, text: plan.refused || plan.quorum_loss });
+  return html`<p class="lead">${shape("osf")} <b>${t("change-refused")}</b> ${advice}</p><pre lang=${lang}>${withCode(text)}</pre>`;
 }
 
 /** Render the plan of a change. `advice` follows the heading of a refusal. */
 export function ChangePlan({ plan, advice, ...override }) {
-  const refusal = plan?.refused || plan?.quorum_loss;
-  return html`<div role="status">${plan?.taken_addresses && html`<${TakenAddresses} taken=${plan.taken_addresses} ...${override} />`}${!plan ? t("asking") : refusal ? html`<p class="lead">${shape("osf")} <b>${t("change-refused")}</b> ${advice}</p><pre lang="en">${withCode(refusal)}</pre>` : html`<${ClientEffects} plan=${plan} />`}</div>`;
+  const isRefused = plan?.refused || plan?.quorum_loss;
+  return html`<div role="status">${plan?.taken_addresses && html`<${TakenAddresses} taken=${plan.taken_addresses} ...${override} />`}${!plan ? t("asking") : isRefused ? html`<${Refusal} plan=${plan} advice=${advice} />` : html`<${ClientEffects} plan=${plan} />`}</div>`;
 }
 
-export function Configuration({ model }) {
-  const [active, setActive] = useState(null); // The active configuration.
-  const [text, setText] = useState("");
-  const [preview, setPreview] = useState(null); // The plan that the agents returned for `preview.text`.
+/** Render the lines of a unified diff. */
+export const Diff = ({ lines }) => html`<pre class="diff" tabindex="0" role="region" aria-label=${t("changed-lines")} lang="en">${lines.map((line) => html`<${{ "+": "ins", "-": "del" }[line[0]] ?? "span"}>${line.startsWith("@@") ? "⋯" : line}${"\n"}<//>`)}</pre>`;
+
+/** Resolve to {text, base, has_conflict}: the edits that led from `base` to `text`, on top of the active configuration. */
+export const mergeEdits = (model, { base, text }) => fetchReport(model, "/v1/config/merge", { base: base.text, text });
+
+/** The text editor. It starts from `start`, which is a result of `mergeEdits`, or else from the active configuration. */
+export function Configuration({ model, start, onApplied }) {
+  const [{ base, text, error }, setEdit] = useState(start ?? {});
+  const [preview, setPreview] = useState(null); // The plan that the agents returned for `preview.text` on `preview.base`.
   const [takesAddress, setTakesAddress] = useState(false);
-  useEffect(() => { fetchReport(model, "/v1/config").then((config) => { setActive(config); if (config.digest) setText(config.text); }); }, []);
-  const body = { text, instead_of: active?.text_digest ?? "" };
-  const requestPreview = async () => { setTakesAddress(false); setPreview({ text }); setPreview({ text, plan: await planChange(model, text) }); };
-  const isPreviewed = preview?.text === text;
+  const [isBusy, setBusy] = useState(false);
+  useEffect(() => { if (!start) fetchReport(model, "/v1/config").then((config) => setEdit(config.error ? config : { base: config, text: config.text })); }, []);
+  const whileBusy = (action) => async () => { setBusy(true); return action().finally(() => setBusy(false)); };
+  const submit = whileBusy(async () => {
+    const report = await sendChange(model, withOverride("/v1/config/apply", takesAddress), { text, instead_of: base.text_digest });
+    if (report?.accepted) onApplied?.();
+    return report;
+  });
+  const merge = whileBusy(async () => { setEdit({ base, text, ...await mergeEdits(model, { base, text }) }); document.querySelector("dialog textarea")?.focus(); });
+  const requestPreview = async () => {
+    setTakesAddress(false);
+    setPreview({ text, base });
+    const plan = await planChange(model, { text, base });
+    setPreview((latest) => (latest.text === text && latest.base === base ? { ...latest, plan } : latest));
+  };
+  const isPreviewed = preview !== null && preview.text === text && preview.base === base;
   const plan = isPreviewed && preview.plan;
-  return html`<${Dialog} model=${model} heading=${t("configure")} confirm=${{ text: t("apply"), submit: () => sendChange(model, withOverride("/v1/config/apply", takesAddress), body), disabled: !isApplicable(plan, takesAddress) }} cancelLabel=${t("close")} hasEdits=${active?.digest && text !== active.text}>
-    ${active?.digest ? html`<label>${t("configure-how")}<textarea rows="16" spellcheck="false" lang="en" value=${text} onInput=${(event) => setText(event.currentTarget.value)}></textarea></label>
-      <p><button type="button" class="btn" disabled=${text === active.text} onClick=${requestPreview}>${t("look-first")}</button></p>` : html`<p class="lead" lang="en">${active?.error ?? t("asking")}</p>`}
+  const activeDigest = model.status.config_text_digest;
+  const isOutdated = base && !isBusy && Boolean(activeDigest) && activeDigest !== base.text_digest;
+  return html`<${Dialog} model=${model} heading=${t("configure")} confirm=${{ text: t("apply"), submit, disabled: isOutdated || !isApplicable(plan, takesAddress) }} cancelLabel=${t("close")} hasEdits=${base && text !== base.text}>
+    ${base ? html`<label>${t("configure-how")}<textarea rows="16" spellcheck="false" lang="en" readonly=${isBusy} value=${text} onInput=${(event) => setEdit({ base, text: event.currentTarget.value })}></textarea></label>
+      <div role="status">${isOutdated && html`<p class="lead">${shape("isu")} ${t("draft-outdated")}</p>`}${/^<{7} /m.test(text) && html`<p class="lead">${shape("isu")} ${withCode(t("merge-conflict"))}</p>`}</div>
+      <p class="row">${isOutdated && html`<button type="button" key="merge" class="btn" onClick=${merge}>${t("merge-edits")}</button>`}
+        <button type="button" key="preview" class="btn" disabled=${text === base.text} onClick=${requestPreview}>${t("look-first")}</button></p>` : !error && html`<p class="lead">${t("asking")}</p>`}
+    ${error && html`<p class="lead" role="alert">${error}</p>`}
     ${isPreviewed && html`<${ChangePlan} plan=${plan} takesAddress=${takesAddress} setTakesAddress=${setTakesAddress} />`}<//>`;
 }

@@ -3,8 +3,9 @@ import { useEffect, useState } from "./vendor/htm-preact-3.1.1.js";
 import { responseText, t } from "./words.js";
 
 /** Poll `target` while the calling component is shown, and return {report, error}. A null `target` polls nothing.
- * A failed poll keeps the last report. A switch to another node discards it, so that two nodes' views are never mixed. */
-export function useReport(model, target, intervalMs) {
+ * A failed poll keeps the last report. A switch to another node discards it, so that two nodes' views are never mixed.
+ * A change of `revision` causes an immediate poll. */
+export function useReport(model, target, intervalMs, revision) {
   const { live, live: { source } } = model;
   const [state, setState] = useState({});
   useEffect(() => {
@@ -19,6 +20,6 @@ export function useReport(model, target, intervalMs) {
     };
     if (active) poll();
     return () => { active = false; clearTimeout(timer); };
-  }, [target, source]);
+  }, [target, source, revision]);
   return state.target === target && (!source || state.source === source) ? state : {};
 }

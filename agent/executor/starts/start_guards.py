@@ -33,6 +33,15 @@ def list_managed_units(config: Config) -> list[ManagedUnit]:
     ]
 
 
+def list_guard_removals(config: Config) -> dict[str, dict[str, str]]:
+    """Return, by tag and unit, the shell command that removes each start guard."""
+    removals = defaultdict[str, dict[str, str]](dict)
+    for unit in list_managed_units(config):
+        if unit.is_guarded:
+            removals[unit.tag][unit.name] = describe_removal(unit.name)
+    return dict(removals)
+
+
 def describe_abandoned_guards(before: Config, after: Config) -> Iterator[str]:
     """Yield a warning for each guard that a configuration change leaves on a node without a resource."""
     managed = {(unit.name, unit.node) for unit in list_managed_units(after)}

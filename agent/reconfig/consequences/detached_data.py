@@ -1,7 +1,7 @@
 """Finds the data that stays on a mirror when the resources that `kage protect` created for it are deleted.
 
-Such a deletion is a valid change, so the agents accept it. The commands that would cause it as a side effect,
-or that would ignore the data afterwards, use these functions.
+Such a deletion is a valid change, so the agents accept it. A rollback, which would cause it as a side effect,
+and the commands that would ignore the data afterwards, use these functions.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
-from agent.api.reports import ChangeReport, ConfigReport, ConfigText, PlanReport, VersionView
+from agent.api.reports import ChangeReport, ConfigReport, ConfigText, PlanReport
 from agent.api.reports.configuration import APPLIED_WITHIN_S, RefusalView
 from agent.api.reports.plans import InterruptionView
 from agent.api.requests.overrides import OVERRIDES
@@ -27,7 +27,7 @@ from agent.api.transport.responses import (
 )
 from agent.config.load import MAX_BYTES
 from agent.core.ids import NodeId
-from agent.decoding import convert
+from agent.core.text.phrases import Text
 from agent.reconfig.apply import ConfigCoordinator, check_size
 from agent.reconfig.progress import ChangeResult, reasons_in
 from agent.reconfig.reload import Reloader
@@ -51,18 +51,23 @@ _OUTCOMES: dict[Status, Literal["applied", "rejected", "pending"]] = {
 }
 
 
-class Applied(msgspec.Struct, forbid_unknown_fields=True):
-    """The request body to apply a configuration to all nodes."""
+class ApplyOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """The fields that the request bodies of all cluster-wide changes share."""
 
-    text: str
     dry_run: bool = False
     # If set, the request is rejected unless the active configuration's text has this digest.
     instead_of: str = ""
-    name: str = ""  # The name of the file that the text came from.
     overwrite: bool = False  # Discard versions that other nodes have and this node lacks.
     lose_quorum: bool = False  # Apply the configuration even if the cluster would lose quorum.
     # The time after which to respond if the change is still pending.
     timeout_ms: Annotated[int, msgspec.Meta(ge=0)] | None = None
+
+
+class Applied(ApplyOptions, kw_only=True):
+    """The request body to apply a configuration to all nodes."""
+
+    text: str
+    name: str = ""  # The name of the file that the text came from.
 
 
 class PlannedText(msgspec.Struct, forbid_unknown_fields=True):
@@ -115,13 +120,7 @@ class ConfigEndpoints:
                 "Predict how applying a configuration would affect the services",
                 answer=PlanReport,
                 body=PlannedText,
-                query=_QUERY,
-            ),
-            Operation(
-                "/v1/config/versions",
-                self.versions,
-                "List this node's configuration history",
-                list[VersionView],
+                query=(*_QUERY, "instead_of"),
             ),
             Operation(
                 "/v1/config/nodes/{node}",
@@ -151,15 +150,17 @@ class ConfigEndpoints:
         """Activate the configuration in the request body on all nodes or on none (two-phase commit)."""
         body = await read_config_body(request)
         params = decode(body, Applied, 'send {"text": "…"}; add "dry_run": true to only preview the changes')
+        return await self.apply_text(params, read_overrides(request))
+
+    async def apply_text(self, params: Applied, allow: Sequence[str]) -> Response:
+        """Apply a configuration with the overrides `allow`, and respond with the result."""
         if too_large := check_size(params.text):  # The forecast would parse the whole text.
-            refusal = ChangeResult(Status.REJECTED, too_large.message)
-            return command_response(_change_report(refusal, dry_run=params.dry_run))
+            return reject_change(too_large.message)
         async with asyncio.timeout(APPLIED_WITHIN_S):
             forecast = await self._reports.forecast_votes(params.text, params.name)
             if forecast.quorum_loss and not params.lose_quorum:
                 advice = "Bring the missing voters back first, or add --force to continue anyway"
-                refusal = ChangeResult(Status.REJECTED, f"{forecast.quorum_loss}. {advice}.")
-                return command_response(_change_report(refusal, dry_run=params.dry_run))
+                return reject_change(f"{forecast.quorum_loss}. {advice}.")
             result = await self._coordinator.apply(
                 params.text,
                 dry_run=params.dry_run,
@@ -167,7 +168,7 @@ class ConfigEndpoints:
                 name=params.name,
                 user=current_caller(),
                 overwrite=params.overwrite,
-                allow=read_overrides(request),
+                allow=allow,
                 timeout_s=None if params.timeout_ms is None else params.timeout_ms / 1_000,
             )
             interruptions = None
@@ -217,18 +218,20 @@ class ConfigEndpoints:
         params = decode(body, PlannedText, 'send {"text": "…"}')
         if len(params.text.encode()) > MAX_BYTES:
             raise HttpError(413, f"the configuration exceeds the limit of {MAX_BYTES >> 20} MiB")
+        base_digest = request.query_params.get("instead_of", "")
+        return await self.plan_text(params, read_overrides(request), base_digest)
+
+    async def plan_text(self, params: PlannedText, allow: Sequence[str], base_digest: str = "") -> Response:
+        """Respond with the plan of a change, which is refused if `base_digest` is outdated."""
         try:
             async with asyncio.timeout(APPLIED_WITHIN_S):
                 return to_json(
-                    await self._reports.plan_config(params.text, params.name, allow=read_overrides(request))
+                    await self._reports.plan_config(
+                        params.text, params.name, allow=allow, base_digest=base_digest
+                    )
                 )
         except LookupError as error:
             raise HttpError(504, str(error), "run `kage node list` to see the state of each node") from None
-
-    async def versions(self, _request: Request) -> Response:
-        """Respond with this node's configuration history, oldest first."""
-        versions = self._coordinator.versions.all()
-        return to_json(convert(versions, list[VersionView], from_attributes=True))
 
     async def node_config(self, request: Request) -> Response:
         """Respond with the active configuration of the node named in the request path."""
@@ -256,6 +259,11 @@ def read_overrides(request: Request) -> list[str]:
         error = f'invalid query parameter allow: "{unknown[0][:40]}" is not an override'
         raise HttpError(400, error, f"use {' or '.join(OVERRIDES)}, and repeat the parameter for several")
     return overrides
+
+
+def reject_change(reason: Text) -> Response:
+    """Return the response to a change that is rejected before any node has been asked."""
+    return command_response(_change_report(ChangeResult(Status.REJECTED, reason)))
 
 
 def _with_interruptions(result: _Result, interruptions: Sequence[InterruptionView]) -> _Result:

@@ -5,15 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeVar
 
+import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
-from agent.api.reports.configuration import APPLIED_WITHIN_S
+from agent.api.reports.configuration import APPLIED_WITHIN_S, MergedText
 from agent.api.requests.hosts import HostReport, Survey
 from agent.api.transport.responses import HttpError, decode, to_json
 from agent.config.forms import Draft, Form, FormField, FormRequest
 from agent.config.toml.editor import ConfigEditError
+from agent.config.toml.lines import merge
 from agent.core.text.phrases import Phrase
+from agent.executor.starts.start_guards import list_guard_removals
 from agent.guided.hosts.service import HostService
 from agent.server.openapi import Guard, Operation, console_get, console_post
 from agent.server.routes.config import read_config_body, read_overrides
@@ -24,8 +27,15 @@ from recovery_kits.registry import kits
 _Result = TypeVar("_Result")
 
 
+class MergeRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """The request body to merge the changes of the active configuration into an edited text."""
+
+    base: str  # The text from which the edit has started.
+    text: str
+
+
 class FormEndpoints:
-    """Request handlers for `/v1/config/form`, `/v1/config/edit` and `/v1/config/hosts`."""
+    """Request handlers for `form`, `edit`, `merge` and `hosts` below `/v1/config`."""
 
     def __init__(self, reports: Facade, hosts: HostService) -> None:
         self._reports, self._hosts = reports, hosts
@@ -48,6 +58,13 @@ class FormEndpoints:
                 answer=Draft,
                 body=FormRequest,
                 query=("allow",),
+            ),
+            console_post(
+                "/v1/config/merge",
+                guard(self.rebase),
+                "Merge the later changes of the active configuration into an edited text",
+                answer=MergedText,
+                body=MergeRequest,
             ),
             console_get(
                 "/v1/config/hosts",
@@ -73,12 +90,21 @@ class FormEndpoints:
             found = await self._reports.find_taken_addresses(draft.text, allow)
             if taken := {keys[view.address]: Phrase(view.phrase) for view in found if view.address in keys}:
                 draft = form.reject_taken(taken)
-        return to_json(draft)
+        guards = await self._run(lambda: list_guard_removals(active))
+        return to_json(msgspec.structs.replace(draft, guards=guards))
+
+    async def rebase(self, request: Request) -> Response:
+        """Respond with the request's edits on top of the active configuration."""
+        body = decode(await read_config_body(request), MergeRequest, 'send {"base": "…", "text": "…"}')
+        active = self._reports.config()
+        text, has_conflict = await self._run(lambda: merge(body.base, body.text, active.text))
+        return to_json(MergedText(text=text, has_conflict=has_conflict, base=active))
 
     async def _open(self, request: Request) -> Form:
         hint = 'send {"text": "…", "table": ["hierarchy", "NAME"]}'
         body = decode(await read_config_body(request), FormRequest, hint)
-        return await self._run(lambda: Form(body, kits()))
+        nodes = [view.name for view in self._reports.status().nodes]
+        return await self._run(lambda: Form(body, kits(), nodes))
 
     async def _run(self, work: Callable[[], _Result]) -> _Result:
         try:

@@ -129,7 +129,8 @@ def _significant_fields(status: StatusReport) -> object:
         (view.name, view.owner, view.term, view.in_sync, view.resources, view.verdict)
         for view in status.hierarchies
     ]
-    return nodes, hierarchies, status.warnings, status.config_refused, status.keys_refused, status.health
+    files = status.config_text_digest, status.config_refused, status.keys_refused
+    return nodes, hierarchies, status.warnings, files, status.health
 
 
 def _last_event_id(request: Request) -> int | None:

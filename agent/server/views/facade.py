@@ -58,6 +58,7 @@ from agent.server.views.output import conceal_hierarchy, reveal_condition, revea
 from agent.server.views.plan import (
     interruption_views,
     plan_report,
+    refused_change,
     to_incident,
     with_bystanders,
     with_client_impact,
@@ -111,6 +112,7 @@ class Facade:
             node=agent.me,
             version=agent.version,
             config_digest=agent.config.digest,
+            config_text_digest=agent.config.text_digest,
             quorum=cluster.quorum.value,
             time=time.time(),
             warnings=[*unlisted, *status_warnings(conditions, agent.config.notes)],
@@ -147,14 +149,14 @@ class Facade:
         """Return a cheap token for change detection.
 
         The token changes whenever any node's state report gets a new revision or a new cause, or this node
-        logs a new event.
+        logs a new event or activates another text of the configuration.
         """
         state, newest = self._agent.node.state, self._agent.notices.newest(1, 0)
         reports = (state.published, *(peer.report for peer in state.peers.values()))
         revisions = [report.revision for report in reports if report is not None]
         if self._services.diagnosis is not None:
             revisions.append(self._services.diagnosis.shared.changes)
-        return revisions, [notice.id for notice in newest]
+        return revisions, [notice.id for notice in newest], self._agent.config.text_digest
 
     async def events(self, limit: int, after: int, *, with_output: bool = False) -> list[EventView]:
         """Return this node's newest `limit` events or, if `after` is not 0, the first ones after that ID."""
@@ -335,14 +337,18 @@ class Facade:
             return VoteForecast()  # Applying the text reports the error.
         return forecast_change(self._agent.node, config.cluster, boottime_ms())
 
-    async def plan_config(self, text: str, name: str, *, allow: Collection[str] = ()) -> PlanReport:
+    async def plan_config(
+        self, text: str, name: str, *, allow: Collection[str] = (), base_digest: str = ""
+    ) -> PlanReport:
         """Predict how applying the configuration `text`, from the file `name`, would affect each hierarchy.
 
         Raise `LookupError` with the reason if the state needed for the simulation is unavailable.
         """
-        checked = await self._services.config_coordinator.apply(text, dry_run=True, name=name, allow=allow)
+        checked = await self._services.config_coordinator.apply(
+            text, dry_run=True, name=name, allow=allow, base_digest=base_digest
+        )
         if not checked.accepted:
-            return PlanReport(event="config-apply", name=name, refused=checked.text, hierarchies=[])
+            return refused_change(name, checked.message)
         incident, impact = await self._services.reloader.validator.assess(text, name)
         simulation = await self._services.planner.simulate(incident)
         forecast = await self.forecast_votes(text, name)

@@ -14,6 +14,7 @@ from agent.core.effects import Notice
 from agent.core.enums import Action
 from agent.core.ids import HierarchyId, Instant, NodeId, PathId, Tag
 from agent.core.messages import BringInService
+from agent.core.text.phrases import Text
 from agent.health.history.timeline import TimedStep, action_steps, steps_until_owned
 from agent.i18n import in_english
 from agent.moves.stop_obstacles import Obstacle, describe_certain
@@ -47,6 +48,14 @@ def to_incident(plan_request: PlanWanted) -> Incident:
         case "in-service":
             node = None if plan_request.node is None else NodeId(plan_request.node)
             return BringInService(hierarchy=HierarchyId(plan_request.name), node=node)
+
+
+def refused_change(name: str, reason: Text) -> PlanReport:
+    """Return the plan of a configuration change that the agents would reject."""
+    phrase = None if isinstance(reason, str) else reason
+    return PlanReport(
+        event="config-apply", name=name, refused=in_english(reason), phrase=phrase, hierarchies=[]
+    )
 
 
 def plan_report(

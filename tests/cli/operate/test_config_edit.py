@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from agent.api.client import AgentClient
-from agent.cli.common.merge import merge
 from agent.cli.operate import config_edit
+from agent.config.toml.lines import merge
 from tests.cli.conftest import Kage
 from tests.support.virtual_cluster import VirtualCluster, cluster_toml, resource_toml, simulate
 from tests.support.virtual_cluster.host import CommandResult

@@ -342,7 +342,7 @@ def test_ctrl_c_during_config_change_reports_that_agents_continue(
     def interrupted(*_: object, **_options: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("agent.api.client.AgentClient.apply_config", interrupted)
+    monkeypatch.setattr("agent.api.client.AgentClient.roll_back_config", interrupted)
     assert kage("config", "rollback", "1") == 130
     assert "the operation continues" in capsys.readouterr().err
 

@@ -1,17 +1,31 @@
-"""A line-based three-way merge, for an edit whose base has changed in the meantime."""
+"""Line-based comparison of configuration texts, and the merge of an edit whose base has changed."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from difflib import SequenceMatcher
+from difflib import SequenceMatcher, unified_diff
+
+
+def diff_lines(before: str, after: str) -> list[str]:
+    """Return the lines of a unified diff, without the two that name the files."""
+    return list(unified_diff(before.splitlines(), after.splitlines(), n=2, lineterm=""))[2:]
+
+
+def with_line_endings_of(model: str, text: str) -> str:
+    """Undo an editor's conversion of the line endings, and end the text with one."""
+    text = text.replace("\r\n", "\n").removesuffix("\n") + "\n"
+    return text.replace("\n", "\r\n") if "\r\n" in model else text
 
 
 def merge(base: str, edited: str, active: str) -> tuple[str, bool]:
     """Combine two texts that derive from `base`. Return the result, and whether it has conflict markers.
 
-    A conflict contains both versions of the lines, so the result never loses a change.
+    A conflict contains both versions of the lines, so the result never loses a change. The result has the
+    line endings of `active`.
     """
-    old, ours, theirs = (text.removesuffix("\n").split("\n") for text in (base, edited, active))
+    old, ours, theirs = (
+        text.replace("\r\n", "\n").removesuffix("\n").split("\n") for text in (base, edited, active)
+    )
     in_ours, in_theirs = _unchanged_lines(old, ours), _unchanged_lines(old, theirs)
     lines, has_conflict = list[str](), False
     old_at = our_at = their_at = 0
@@ -30,7 +44,7 @@ def merge(base: str, edited: str, active: str) -> tuple[str, bool]:
             has_conflict = True
         lines += old[anchor : anchor + 1]
         old_at, our_at, their_at = anchor + 1, in_ours[anchor] + 1, in_theirs[anchor] + 1
-    return "\n".join(lines) + "\n", has_conflict
+    return with_line_endings_of(active, "\n".join(lines) + "\n"), has_conflict
 
 
 def _unchanged_lines(old: Sequence[str], new: Sequence[str]) -> dict[int, int]:
