@@ -48,6 +48,13 @@ def test_loopback_address_is_refused_at_its_field():
     assert raised.value.field == "vip"
 
 
+def test_address_of_a_node_is_refused_at_its_field():
+    with pytest.raises(StepError, match="is the fixed address of db-01") as raised:
+        plan("10.1.0.1")
+    assert raised.value.field == "vip"
+    assert plan("10.1.0.11").ip == ip_address("10.1.0.11")
+
+
 def test_protected_service_keeps_its_address(site):
     site.succeed(f"{STATELESS} --vip {VIP}")
     assert "Nothing needs to be changed" in site.succeed(f"{STATELESS} --vip {VIP}")

@@ -60,7 +60,7 @@ def plan_address(cluster: Cluster, name: str, *service_tags: str, may_join: bool
     vip = None if options.no_vip else options.vip or conventions.recorded_vip(cluster.text)
     if vip is None:
         return VirtualAddress(None)
-    _require_movable(vip)
+    _require_movable(cluster, vip)
     if other := configured_addresses(cluster).get(vip):
         if options.vip is None and requested(options):
             return VirtualAddress(None)
@@ -82,13 +82,18 @@ def plan_address(cluster: Cluster, name: str, *service_tags: str, may_join: bool
     return VirtualAddress(vip, (Step(summary, add, detail=Paragraph(toml=new_tables)),), new_tables)
 
 
-def _require_movable(vip: Address) -> None:
+def _require_movable(cluster: Cluster, vip: Address) -> None:
     """Raise StepError if an address, which may be the default in the configuration, cannot be virtual."""
+    hint = Sentence(message("hint-other-vip"), cli="add --vip with an unused address, or --no-vip")
     try:
         parse_virtual_address(str(vip))
     except InvalidValueError as error:
-        hint = Sentence(message("hint-other-vip"), cli="add --vip ADDRESS, or --no-vip")
         raise StepError(str(error), hint, exits.USAGE, field="vip") from error
+    for addresses in cluster.values["comm_path"].values():
+        for node, address in addresses.items():
+            if isinstance(address, str) and ip_address(address) == vip:
+                cause = Sentence(message("mistake-vip-of-node", address=str(vip), node=node))
+                raise StepError(cause, hint, exits.USAGE, field="vip")
 
 
 def describe_unwatched_interface(cluster: Cluster, name: str) -> list[str]:
