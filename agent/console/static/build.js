@@ -22,9 +22,10 @@ let latestLoad = 0;
  * A failure leaves the draft as it is, and sets its `error`. */
 async function loadDraft(model) {
   const load = ++latestLoad;
+  const { live } = model;
   const base = await fetchReport(model, "/v1/config");
   const draft = base.error ? base : await fetchReport(model, "/v1/config/edit", { text: base.text });
-  if (load !== latestLoad) return;
+  if (load !== latestLoad || model.live !== live) return; // No configuration may outlast a sign-out.
   const current = model.draft;
   if (draft.error) model.set({ draft: { ...current, error: draft.error } });
   else if (hasDraft(model) && current.text !== base.text) model.set({ draft: { ...current, error: "", isOutdated: base.text !== current.base.text } });

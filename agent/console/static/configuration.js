@@ -4,13 +4,13 @@ import { Bars } from "./bars.js";
 import { Dialog, noBreak, withCode } from "./dialog.js";
 import { Predictions, fetchPlan } from "./plan.js";
 import { shape } from "./shapes.js";
-import { eventText, sentence, t } from "./words.js";
+import { eventText, responseText, sentence, t } from "./words.js";
 
 /** Return the report that a request responds with, or {error} with the text of its failure. */
 export async function fetchReport(model, target, body) {
   try {
     const report = await (await model.live.request(target, body, 40000)).json();
-    return report.error ? { ...report, error: [report.error, report.hint].filter(Boolean).join(". ") } : report;
+    return report.error ? { ...report, error: responseText(report) } : report;
   } catch {
     return { error: t("no-answer") };
   }
