@@ -64,7 +64,7 @@ class Session:
 
 def roll_back(session):
     """Read a version's difference, fail to abandon a service's data, and undo a harmless change."""
-    page, user, cluster = session.page, session.user, session.cluster
+    page, user = session.page, session.user
     page.route("**/v1/config", lambda route: route.abort(), times=1)  # The screen has to retry.
     session.window.go_to("configuration")
     page.wait_for_selector("#draft")
