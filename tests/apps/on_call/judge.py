@@ -50,6 +50,7 @@ class Texts:
     headline: str
     trusted_page: str = ""  # As a destination with `include_output` receives it.
     evidence: str = ""  # The text of the console's fault beneath its headline.
+    action: str = ""  # The step that follows the sentence of each page.
 
 
 @dataclass(frozen=True)
@@ -120,7 +121,7 @@ def judge(
     """
     status = texts.status.partition("\n")[0] if is_verifiable else cut_to_screen(texts.status)
     console = texts.headline if is_verifiable else f"{texts.headline}\n{texts.evidence}"
-    pages = (texts.page, texts.trusted_page) if is_verifiable else (texts.trusted_page,)
+    pages = (texts.page, texts.trusted_page) if is_verifiable else (f"{texts.trusted_page} {texts.action}",)
     return Verdict(
         status_names_cause=names_cause(status, patterns),
         page_names_cause=bool(texts.page)

@@ -100,16 +100,17 @@ class Run:
             time.sleep(SIGN_IN_S)
         page = next((message["text"] for message in cluster.read_pages(PLAIN_FILE)), "")
         trusted_page = next((message["text"] for message in cluster.read_pages()), "")
+        action = next((message["left"] for message in cluster.read_pages()), "")
         status = cluster.read_status(fault.seen_from)
         (directory / "status.txt").write_text(f"{status}\n")
         (directory / "page.txt").write_text(f"{page}\n")
-        (directory / "trusted-page.txt").write_text(f"{trusted_page}\n")
+        (directory / "trusted-page.txt").write_text(f"{trusted_page}\n{action}\n")
         report = cluster.boxes[fault.seen_from].run("kage", "status", "--json", check=False)
         (directory / "status.json").write_text(report)
         console = cluster.read_console(fault.seen_from, directory if self.has_screenshots else None)
         for part, text in console.items():
             (directory / f"{part}.txt").write_text(f"{text}\n")
-        return Texts(status, page, console["headline"], trusted_page, console["fault"])
+        return Texts(status, page, console["headline"], trusted_page, console["fault"], action)
 
     @contextmanager
     def _deploy(self, name: str, setup: Setup) -> Iterator[Cluster]:

@@ -52,6 +52,7 @@ def test_judge_reports_exactly_the_broken_rules(texts: Texts, cure: Cure, misses
         (replace(GOOD, page="app is down"), []),
         (replace(GOOD, page=""), ["no page"]),
         (replace(GOOD, trusted_page="app is down"), ["the page lacks the cause"]),
+        (replace(GOOD, trusted_page="app is down", action=LINE), []),
     ],
 )
 def test_logged_cause_must_be_on_first_screen_and_in_trusted_page(texts: Texts, misses: list[str]) -> None:
