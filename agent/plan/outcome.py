@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections import deque
+from collections.abc import Generator, Sequence
 from dataclasses import dataclass, replace
 
 from agent.core.enums import Phase
-from agent.core.ids import HierarchyId, NodeId
+from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.model import Cluster, Hierarchy
 from agent.core.policy.ownership.explanation import explain
 from agent.core.policy.vote_count import count_votes
@@ -28,6 +29,48 @@ class HierarchyOutcome:
     outage_reason: str = ""  # why it is in service on no node at the end
 
 
+class _OutcomeTracker:
+    """Keeps the outcomes current, without evaluating every hierarchy after every simulated event."""
+
+    def __init__(self, simulation: ClusterSimulation, outcomes: Sequence[HierarchyOutcome]) -> None:
+        self._simulation = simulation
+        self._outcomes = deque(outcomes)  # The first is the one that was last found to be unsettled.
+        self._by_tag = {item.tag: outcome for outcome in outcomes for item in outcome.hierarchy.resources}
+        self._refreshed_ms = dict[HierarchyId, int]()
+        self._working = dict[NodeId, set[Tag]]()  # The nodes' working resources at the last update.
+        for outcome in outcomes:
+            outcome.after = outcome.before
+
+    def update(self) -> None:
+        """Refresh the outcomes that the last event may have changed."""
+        nodes = self._simulation.nodes | self._simulation.stopped_nodes
+        if list(nodes) != list(self._working):
+            self._working = {name: set(simulated.working) for name, simulated in nodes.items()}
+            for outcome in self._outcomes:
+                self.refresh(outcome)
+        for name, simulated in nodes.items():
+            if simulated.working != self._working[name]:
+                for tag in (simulated.working ^ self._working[name]) & self._by_tag.keys():
+                    self.refresh(self._by_tag[tag])
+                self._working[name] = set(simulated.working)
+
+    def refresh(self, outcome: HierarchyOutcome) -> None:
+        """Add the downtime since the outcome's last refresh, and find the node that serves it."""
+        name, now = outcome.hierarchy.name, self._simulation.now
+        if outcome.after is None:
+            outcome.downtime_ms += now - self._refreshed_ms.get(name, 0)
+        self._refreshed_ms[name] = now
+        outcome.after = _serving_node(self._simulation, outcome.hierarchy)
+
+    def is_settled(self) -> bool:
+        """Return whether every hierarchy is stable."""
+        for _ in range(len(self._outcomes)):
+            if not _is_settled(self._simulation, self._outcomes[0]):
+                return False
+            self._outcomes.rotate(-1)
+        return True
+
+
 def simulate_incident(
     simulation: ClusterSimulation, incident: Incident, receiver: NodeId
 ) -> Generator[None, None, list[HierarchyOutcome]]:
@@ -41,25 +84,22 @@ def simulate_incident(
         HierarchyOutcome(hierarchy=spec, before=_serving_node(simulation, spec))
         for spec in _observed_hierarchies(cluster, incident)
     ]
-    for outcome in outcomes:
-        outcome.after = outcome.before
+    tracker = _OutcomeTracker(simulation, outcomes)
     idle_timeout_ms = (
         IDLE_LEASE_PERIODS * cluster.runs_ms
         + cluster.alone_ms
         + max((spec.confirm.within_ms for spec in cluster.hierarchies if spec.confirm is not None), default=0)
     )
-    min_duration_ms, elapsed_ms = _detection_time_ms(cluster, incident), 0
+    min_duration_ms = _detection_time_ms(cluster, incident)
     simulation.inject(incident, receiver)
     for _ in simulation.run_events():
-        for outcome in outcomes:
-            outcome.downtime_ms += simulation.now - elapsed_ms if outcome.after is None else 0
-            outcome.after = _serving_node(simulation, outcome.hierarchy)
+        tracker.update()
         elapsed_ms = simulation.now
         if (
             elapsed_ms >= simulation.last_shutdown_at + min_duration_ms
             and not simulation.awaiting_config
             and not simulation.shutting_down
-            and all(_is_settled(simulation, outcome) for outcome in outcomes)
+            and tracker.is_settled()
         ):
             break
         if (
@@ -70,8 +110,7 @@ def simulate_incident(
             break
         yield
     for outcome in outcomes:
-        # The loop does not run if the incident has removed the last node.
-        outcome.after = _serving_node(simulation, outcome.hierarchy)
+        tracker.refresh(outcome)  # The loop does not run if the incident has removed the last node.
         if outcome.after is None:
             outcome.outage_reason = _explain_outage(simulation, outcome.hierarchy.name)
     return outcomes

@@ -82,6 +82,12 @@ def serialized_states(world: World) -> dict[NodeId, bytes]:
 
 def predict(world: World, incident: Incident) -> tuple[ClusterSimulation, HierarchyOutcome]:
     """Predict an incident from the nodes' states and notices. Return the simulation and the first outcome."""
+    simulation, outcomes = predict_all(world, incident)
+    return simulation, outcomes[0]
+
+
+def predict_all(world: World, incident: Incident) -> tuple[ClusterSimulation, list[HierarchyOutcome]]:
+    """Predict an incident, and return the simulation and the outcome of every hierarchy."""
     before = serialized_states(world)
     snapshots = {}
     for name, state in before.items():
@@ -97,7 +103,7 @@ def predict(world: World, incident: Incident) -> tuple[ClusterSimulation, Hierar
             next(following)
         except StopIteration as end:
             assert serialized_states(world) == before, "a plan changes nothing"
-            return rehearsal, end.value[0]
+            return rehearsal, end.value
 
 
 def inject(world: World, incident: Incident) -> None:
