@@ -19,6 +19,7 @@ from pathlib import Path
 from tests.bench import (
     backend_faults,
     cache,
+    commands,
     console,
     cost,
     data_copy,
@@ -130,6 +131,7 @@ def _benchmarks(*, quick: bool, mirror_rows: Sequence[str] = ()) -> dict[str, Ca
         "mirror-switchover": lambda: mirror_switchover.figures(1 if quick else 3, None),
         "mirror-switchover-previous": lambda: mirror_switchover.figures(1 if quick else 3, PREVIOUS_RELEASE),
         "restore": lambda: restore.figures(256 if quick else 2_048),
+        "commands": commands.figures,
         "data-copy": lambda: data_copy.figures(20_000 if quick else 200_000, 256 if quick else 1_024),
         "peers": lambda: manager_comparison.figures(times, 15 if quick else 60),
         "web": lambda: web.figures(3 if quick else 7, 20 if quick else 60),

@@ -39,7 +39,7 @@ from agent.system.files import file_labels, user_paths
 
 # Timestamps are coarse, so a further write to a file that was modified this recently may not change them.
 TIMESTAMP_MARGIN_NS = 2_000_000_000
-SCANS_PER_LAST_PASS = 4.0  # The last pass makes three scans, and compares their results.
+SCANS_PER_LAST_PASS = 3.7  # Three scans and their comparison cost 3.3 to 4.1 plain ones.
 _STAMP = struct.Struct("=H?IIQqQQ")
 _TIME_MASK = 2**64 - 1  # A foreign filesystem may report a time that does not fit, such as the year 1601.
 
