@@ -1,8 +1,6 @@
 """Computes a hierarchy's uptime, downtime and unobserved time from the event logs of all nodes.
 
-A node's own events give the hierarchy's state on that node while its agent was running. The `agent-started`
-event records since when no agent had been running, and the peers' `peer-lost` and `peer-left` events refine
-that time.
+A node's own events give the hierarchy's state on that node while its agent was running (`agent_runs`).
 
 Invariants:
 - Time that no agent observed counts as unknown, never as in service.
@@ -13,7 +11,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from itertools import dropwhile, groupby, pairwise
+from itertools import chain, dropwhile, groupby
 from operator import itemgetter
 from typing import NamedTuple
 
@@ -21,12 +19,11 @@ from msgspec.structs import replace
 
 from agent.api.reports import AvailabilityView, EventView, ResourceView, ServicePeriodView, SpanView
 from agent.core.text import legacy_text
+from agent.health.history.agent_runs import AgentRun, Runs, silence_start
 from agent.health.service_state import interrupts_service
 
 UP, FAILURE, PLANNED, UNKNOWN = "in-service", "failure", "planned", "unknown"
 OFF = "off"  # A per-node state: the node does not run the hierarchy, which is not a failure in itself.
-# Tolerance for the end of an agent's run: a power failure loses about the last 30 s of disk writes.
-RUN_END_TOLERANCE_S = 60.0
 _START_EVENTS = {"adopted", "in-service"}
 MAX_GAP_S = 1.0  # The first probes of an address start within this time after a hierarchy has started.
 _LASTING_FAULTS = {"client-path-failed", "writes-stalled"}
@@ -47,18 +44,15 @@ _STOP_EVENTS = {  # Events that start to stop a hierarchy, and the category of t
     "out-of-service": FAILURE,  # Applies only if none of the events above came first.
 }
 
-Events = Mapping[str, Sequence[EventView]]  # By node, oldest first.
 _Key = tuple[object, ...]  # The node, the address or the kind, and the resource of a fault.
 _FaultChange = tuple[_Key, EventView | None]  # None ends all faults whose keys start with this one.
 
 
-class _AgentRun(NamedTuple):
-    """One run of a node's agent, from its start to its exit, with the events that it recorded."""
+class _Run(NamedTuple):
+    """One run of a node's agent, with the events of one hierarchy up to the time at which the run ended."""
 
+    agent: AgentRun
     events: Sequence[EventView]
-    until: float | None  # End time of the run, or None if the agent is still running.
-    reason: str = ""  # The reason why the run ended.
-    lost: bool = False  # The peers declared the node lost.
 
 
 class _StateChange(NamedTuple):
@@ -80,8 +74,7 @@ class _Span(NamedTuple):
 
 def availability(
     hierarchy: str,
-    events: Events,
-    unreachable: Collection[str],
+    agent_runs: Runs,
     *,
     since: float,
     until: float,
@@ -91,21 +84,20 @@ def availability(
 ) -> AvailabilityView:
     """Compute the uptime, downtime and outages of a hierarchy between `since` and `until`.
 
-    `unreachable` lists the nodes whose latest events could not be fetched. `tags` lists the hierarchy's
-    resources, because the events of a load balancer's pools name only the resource. Without `resources`,
-    the failure of any resource counts as an outage. `may_run_unseen` means that an unreachable node may be
-    running the hierarchy, so the time since it was last seen in service is not known to be an outage.
+    `tags` lists the hierarchy's resources, because the events of a load balancer's pools name only the
+    resource. Without `resources`, the failure of any resource counts as an outage. `may_run_unseen` means
+    that an unreachable node may be running the hierarchy, so the time since it was last seen in service is
+    not known to be an outage.
     """
-    runs = {node: list(_agent_runs(node, events, unreachable)) for node in events}
+    tags = {*tags, *(resource.tag for resource in resources)}
+    runs = {node: [_select(run, hierarchy, tags) for run in agent_runs[node]] for node in agent_runs}
     changes = [
-        change
-        for node in events
-        for change in _state_changes(hierarchy, tags, node, runs[node], resources=resources)
+        change for node in runs for change in _state_changes(hierarchy, node, runs[node], resources=resources)
     ]
     pieces = _with_observations(_cluster_spans(changes), hierarchy, resources, runs)
     if may_run_unseen:
         pieces = _doubt_last_outage(list(pieces))
-    if _includes_first_start(hierarchy, events):
+    if _includes_first_start(hierarchy, runs):
         pieces = dropwhile(lambda span: span.kind != UP, pieces)
         before = "the hierarchy had not been in service yet"
     else:
@@ -132,6 +124,12 @@ def availability(
 _KINDS = (UP, FAILURE, PLANNED, UNKNOWN)
 
 
+def _select(run: AgentRun, hierarchy: str, tags: Collection[str]) -> _Run:
+    return _Run(
+        run, [event for event in run.select(hierarchy, tags) if event.time <= (run.until or event.time)]
+    )
+
+
 def _doubt_last_outage(spans: Sequence[_Span]) -> Iterator[_Span]:
     last_up = max((index for index, span in enumerate(spans) if span.kind == UP), default=-1)
     for index, span in enumerate(spans):
@@ -143,19 +141,19 @@ def _doubt_last_outage(spans: Sequence[_Span]) -> Iterator[_Span]:
         )
 
 
-def _includes_first_start(hierarchy: str, events: Events) -> bool:
+def _includes_first_start(hierarchy: str, runs: Mapping[str, Sequence[_Run]]) -> bool:
     """Return whether the events reach back to a time when the hierarchy had never been in service."""
     starts = (
         event
-        for log in events.values()
-        for event in log
+        for run in chain.from_iterable(runs.values())
+        for event in run.events
         if event.hierarchy == hierarchy and (event.kind in _START_EVENTS or event.reason == "first-start")
     )
     earliest = min(starts, key=lambda event: event.time, default=None)
     if earliest is not None and earliest.reason == "first-start":
         return True
     # An operator's command, such as the creation of a mirror, may also start a hierarchy for the first time.
-    first_events = [log[0] for log in events.values() if log]
+    first_events = [node_runs[0].agent.events[0] for node_runs in runs.values() if node_runs]
     return bool(first_events) and all(map(_is_first_agent_start, first_events))
 
 
@@ -163,66 +161,17 @@ def _is_first_agent_start(event: EventView) -> bool:
     return event.kind == "agent-started" and event.took_ms is None
 
 
-def _agent_runs(node: str, events: Events, unreachable: Collection[str]) -> Iterator[_AgentRun]:
-    node_events = events[node]
-    starts = [index for index, event in enumerate(node_events) if event.kind == "agent-started" or not index]
-    for start, end in pairwise([*starts, len(node_events)]):
-        run_events, next_start = node_events[start:end], node_events[end] if end < len(node_events) else None
-        if next_start is None and node not in unreachable:
-            yield _AgentRun(run_events, None)
-            continue
-        until = max(run_events[-1].time, _silence_start(next_start) if next_start is not None else 0.0)
-        peer_event = _peer_report_of_exit(node, events, until - RUN_END_TOLERANCE_S, next_start)
-        if peer_event is None:
-            yield _AgentRun(run_events, until, f"no agent was running on {node}")
-        else:
-            yield _AgentRun(
-                run_events,
-                _silence_start(peer_event),
-                f"{node}: {peer_event.text}",
-                peer_event.kind == "peer-lost",
-            )
-
-
-def _silence_start(event: EventView) -> float:
-    """Return the start time of the heartbeat silence, agent downtime or stop that `event` reports."""
-    return event.time - (event.took_ms or 0) / 1_000
-
-
-def _peer_report_of_exit(
-    node: str, events: Events, since: float, next_start: EventView | None
-) -> EventView | None:
-    """Return the earliest event in which a peer reported that the agent on `node` was lost or had left.
-
-    Only events between `since` and the agent's next start are considered. Return None if there is none.
-    """
-    reports = []
-    for peer in events.keys() - {node}:
-        peer_events = (
-            event
-            for event in reversed(events[peer])
-            if event.peer == node
-            and event.kind in {"peer-lost", "peer-left", "peer-alive"}
-            and (next_start is None or event.time < next_start.time)
-        )
-        last = next(peer_events, None)
-        if last is not None and last.kind != "peer-alive" and last.time >= since:
-            reports.append(last)
-    return min(reports, key=_silence_start, default=None)
-
-
 def _state_changes(
     hierarchy: str,
-    tags: Collection[str],
     node: str,
-    runs: Sequence[_AgentRun],
+    runs: Sequence[_Run],
     *,
     resources: Sequence[ResourceView],
 ) -> Iterator[_StateChange]:
     """Yield a hierarchy's state changes on one node, in time order unless the clock was changed."""
     kind = UNKNOWN  # The hierarchy's state at the start of the next agent run.
     for run, next_run in zip(runs, [*runs[1:], None], strict=False):
-        start = run.events[0]
+        start, until = run.agent.events[0], run.agent.until
         # The host has rebooted since the previous run.
         booted = start.took_ms is not None and start.at_ms <= start.took_ms
         kind = OFF if booted or _is_first_agent_start(start) else kind
@@ -230,7 +179,7 @@ def _state_changes(
             start.time, node, kind, "the agent has not yet determined whether the hierarchy is running"
         )
         states, pools_down = _ResourceStates(resources), dict[tuple[str | None, str], str]()
-        for event in _defer_drained_moves(_hierarchy_events(hierarchy, run, tags)):
+        for event in _defer_drained_moves(_hierarchy_events(hierarchy, run)):
             before = _as_served(kind, "", pools_down)[0]
             _track_pools(event, pools_down)
             new_kind, reason = states.apply(event, kind)
@@ -239,21 +188,23 @@ def _state_changes(
                 # A stop that no earlier event announced interrupted the service when it began.
                 is_unannounced = event.kind == "out-of-service" and before == UP
                 yield _StateChange(
-                    _silence_start(event) if is_unannounced else event.time, node, served, reason
+                    silence_start(event) if is_unannounced else event.time, node, served, reason
                 )
             kind = OFF if event.kind in _STOP_EVENTS else new_kind
-        if run.until is None:
+        if until is None:
             return
         if kind == OFF:
-            yield _StateChange(run.until, node, OFF, alive=False)
+            yield _StateChange(until, node, OFF, alive=False)
             continue
-        kept_running = (
-            next_run is not None
-            and next((later.kind for later in _hierarchy_events(hierarchy, next_run)), "") == "adopted"
-        )
-        ended = run.lost and not kept_running
-        yield _StateChange(run.until, node, FAILURE if ended else UNKNOWN, run.reason, alive=False)
+        kept_running = next_run is not None and _begins_with_adoption(hierarchy, next_run)
+        ended = run.agent.lost and not kept_running
+        yield _StateChange(until, node, FAILURE if ended else UNKNOWN, run.agent.reason, alive=False)
         kind = OFF if ended else UNKNOWN
+
+
+def _begins_with_adoption(hierarchy: str, run: _Run) -> bool:
+    kinds = (event.kind for event in _hierarchy_events(hierarchy, run) if event.kind not in _POOL_EVENTS)
+    return next(kinds, "") == "adopted"
 
 
 def _defer_drained_moves(events: Iterable[EventView]) -> list[EventView]:
@@ -297,17 +248,14 @@ def _as_served(kind: str, reason: str, pools_down: Mapping[tuple[str | None, str
     return (FAILURE, next(iter(pools_down.values()))) if kind == UP and pools_down else (kind, reason)
 
 
-def _hierarchy_events(hierarchy: str, run: _AgentRun, tags: Collection[str] = ()) -> Iterator[EventView]:
-    """Return an agent run's events about a hierarchy, up to the time at which the run counts as ended."""
+def _hierarchy_events(hierarchy: str, run: _Run) -> Iterator[EventView]:
+    """Return the events of a run that can change a hierarchy's state on the node."""
     return (
         event
         for event in run.events
-        if (
-            event.hierarchy == hierarchy
-            or (event.hierarchy is None and event.kind == "fencing-myself")
-            or (event.kind in _POOL_EVENTS and event.tag in tags)
-        )
-        and event.time <= (run.until or event.time)
+        if event.hierarchy == hierarchy
+        or (event.hierarchy is None and event.kind == "fencing-myself")
+        or event.kind in _POOL_EVENTS
     )
 
 
@@ -394,7 +342,7 @@ def _with_observations(
     spans: Iterable[_Span],
     hierarchy: str,
     resources: Sequence[ResourceView],
-    runs: Mapping[str, Sequence[_AgentRun]],
+    runs: Mapping[str, Sequence[_Run]],
 ) -> Iterator[_Span]:
     """Turn the uptime in `spans` into an outage while a probe, a hung check or a write stall contradicts it.
 
@@ -404,7 +352,7 @@ def _with_observations(
     for node, node_runs in runs.items():
         for run in node_runs:
             steps += _fault_changes(hierarchy, {resource.tag for resource in resources}, run)
-            steps += [(run.until, ((node,), None))] if run.until is not None else []
+            steps += [(run.agent.until, ((node,), None))] if run.agent.until is not None else []
     current, faults = None, dict[_Key, EventView]()
     for time, step in sorted(steps, key=itemgetter(0)):
         if isinstance(step, _Span):
@@ -429,8 +377,8 @@ def _with_observations(
             yield current._replace(since=time)
 
 
-def _fault_changes(hierarchy: str, tags: set[str], run: _AgentRun) -> Iterator[tuple[float, _FaultChange]]:
-    for event in (event for event in run.events if event.time <= (run.until or event.time)):
+def _fault_changes(hierarchy: str, tags: set[str], run: _Run) -> Iterator[tuple[float, _FaultChange]]:
+    for event in run.events:
         if (event.kind, event.hierarchy) == ("out-of-service", hierarchy):
             yield event.time, ((event.node, "writes"), None)
         elif event.kind in _FAULT_EVENTS:

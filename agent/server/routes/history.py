@@ -25,6 +25,7 @@ from agent.api.transport.caller import wants_output
 from agent.api.transport.responses import HttpError, to_json
 from agent.config.toml.spelling import fold
 from agent.decoding import convert
+from agent.health.history.agent_runs import find_runs
 from agent.health.history.availability import availability, measure_outage_ms
 from agent.health.service_state import may_run_unseen
 from agent.server.backend.backend import Backend
@@ -127,7 +128,8 @@ def _compute_availability(
     history: ClusterHistory, hierarchies: Sequence[HierarchyView], since: float, until: float
 ) -> Generator[None, None, list[AvailabilityView]]:
     unreachable = {source.node for source in history.nodes if source.trouble}
-    compute = partial(availability, events=history.events, unreachable=unreachable, since=since, until=until)
+    runs = yield from find_runs(history.events, unreachable)
+    compute = partial(availability, agent_runs=runs, since=since, until=until)
     views = list[AvailabilityView]()
     for hierarchy in hierarchies:
         tags = {resource.tag for resource in hierarchy.resources}

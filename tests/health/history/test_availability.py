@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 
 import pytest
 
 from agent.api.reports import AvailabilityView, EventView, ResourceView
+from agent.health.history.agent_runs import find_runs
 from agent.health.history.availability import availability
+from agent.system.timeslice import run_in_slices
 
 A, B = "db-01", "db-02"
 RESOURCES = [
@@ -39,7 +42,8 @@ def agent_started(node: str, at: float, silent_s: float | None = None, *, booted
 
 def compute_availability(*events: EventView, silent: str = "", since: float = 0.0) -> AvailabilityView:
     by_node = {node: [each for each in events if each.node == node] for node in (A, B)}
-    return availability("app", by_node, {silent}, since=since, until=DAY_S, tags=["lb"], resources=RESOURCES)
+    runs = asyncio.run(run_in_slices(find_runs(by_node, {silent})))
+    return availability("app", runs, since=since, until=DAY_S, tags=["lb"], resources=RESOURCES)
 
 
 def spans(view: AvailabilityView) -> list[tuple[float, float, str]]:
@@ -148,6 +152,13 @@ def test_period_without_any_running_agent_is_unknown() -> None:
     )
     assert spans(view) == [(4_000, 3_000, "unknown"), (7_000, 10, "failure")]
     assert view.percent == pytest.approx(100 * (1 - 10 / (DAY_S - 3_000)))
+
+
+def test_time_before_an_agent_start_without_a_known_downtime_is_unknown() -> None:
+    view = compute_availability(
+        *RUNNING, make_event(A, 50, "command"), agent_started(A, 900), agent_started(B, 900)
+    )
+    assert spans(view)[0] == (50, 850, "unknown")
 
 
 def test_agent_restart_is_unknown_only_until_adoption() -> None:
