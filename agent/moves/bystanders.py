@@ -17,14 +17,14 @@ from agent.core.enums import PeerStanding, Phase
 from agent.core.ids import HierarchyId, Tag
 from agent.core.node import Node
 from recovery_kits.contract import Kit, KitError
-from recovery_kits.linux.obstacles import SEARCH_TIMEOUT_S, StopScope, TerminatesBystanders
+from recovery_kits.linux.obstacles import BYSTANDER_TIMEOUT_S, StopScope, TerminatesBystanders
 from recovery_kits.sdk.bystanders import Bystander
 
 MAX_BYSTANDERS = 500  # The limit keeps the response within one message.
 MAX_CONCURRENT_SEARCHES = 2  # A plan asks about every hierarchy, and must leave room for other requests.
 
 FIND_BYSTANDERS = Method(
-    "stop-bystanders", json_of(HierarchyId), json_of(list[Bystander]), SEARCH_TIMEOUT_S + 1.0
+    "stop-bystanders", json_of(HierarchyId), json_of(list[Bystander]), BYSTANDER_TIMEOUT_S + 1.0
 )
 
 _log = logging.getLogger(__name__)
@@ -70,7 +70,7 @@ class BystanderSearch:
         members = [kits[tag] for tag in machine.state.resources if tag in kits]
         found = set[Bystander]()
         try:
-            async with asyncio.timeout(SEARCH_TIMEOUT_S):
+            async with asyncio.timeout(BYSTANDER_TIMEOUT_S):
                 for kit in {type(kit): kit for kit in members}.values():
                     if isinstance(kit, TerminatesBystanders):
                         found.update(await kit.find_bystanders(StopScope(members)))

@@ -8,8 +8,8 @@ process is stuck on a failed disk.
 
 Invariants:
 - PID 1, this program and the spared PIDs are never signaled.
-- A pidfd is opened before a process is inspected, so the signal cannot reach a later process that reuses the
-  PID.
+- A holder is inspected again after its pidfd has been opened, so the signal cannot reach a later process
+  that reuses the PID.
 - No directory service is asked for a user's name, because its outage would delay a failover.
 - The program imports neither the kit nor a library, because it starts while the service is down.
 """
@@ -46,7 +46,8 @@ def main(arguments: list[str]) -> None:
     sent = signal.Signals(int(number)) if int(number) else None
     for pid in procfs.list_pids():
         with suppress(OSError, ValueError):  # Skip a process that has exited or is a zombie.
-            _signal_if_holder(pid, partial(search.find_usage, pid, mount), sent, spare=pid in protected)
+            if search.find_usage(pid, mount) is not None:
+                _signal_if_holder(pid, partial(search.find_usage, pid, mount), sent, spare=pid in protected)
 
 
 def _signal_if_holder(

@@ -48,7 +48,13 @@ from recovery_kits.linux import selinux
 from recovery_kits.linux.disk_format import DiskFormat, HasDiskFormat
 from recovery_kits.linux.disks import DiskIdentityRecord, is_unstable_name, unstable_name_warning
 from recovery_kits.linux.kernel import explained_by_kernel
-from recovery_kits.linux.obstacles import SEARCH_THREADS, FindsObstacles, StopScope, TerminatesBystanders
+from recovery_kits.linux.obstacles import (
+    BYSTANDER_THREADS,
+    SEARCH_THREADS,
+    FindsObstacles,
+    StopScope,
+    TerminatesBystanders,
+)
 from recovery_kits.linux.write_stall import max_stall_ms, report_stall
 from recovery_kits.sdk.bystanders import Bystander
 from recovery_kits.sdk.output import read_output
@@ -256,7 +262,7 @@ class FilesystemKit(
         units = {
             unit for kit in scope.members if isinstance(kit, LeavesTraces) for unit in kit.traces().units
         }
-        return await SEARCH_THREADS.run(lambda: find_bystanders(mounts, pids, units)) if mounts else []
+        return await BYSTANDER_THREADS.run(lambda: find_bystanders(mounts, pids, units)) if mounts else []
 
     async def _list_mounts(self) -> list[Mount]:
         """Return the mounts that `remove` would unmount now, at and below the mount point."""

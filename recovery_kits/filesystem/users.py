@@ -104,8 +104,10 @@ def _read_links(pid: int) -> Iterator[tuple[str, str]]:
     Reading such a link does not access its target, so it cannot block on a hung disk.
     """
     for name in ("cwd", "root", "exe"):
-        with suppress(OSError):  # The process has exited, or is a kernel thread.
+        try:
             yield name, procfs.read_link(pid, name)
+        except OSError:  # The process has exited, or is a kernel thread.
+            continue
     with suppress(OSError):
         for number, target in procfs.read_descriptors(pid):
             yield f"fd {number}", target

@@ -16,6 +16,9 @@ from recovery_kits.sdk.bystanders import Bystander
 SEARCH_TIMEOUT_S = 2.0
 # Hung searches must not occupy the default executor's threads, which the kits' actions need.
 SEARCH_THREADS = BlockingRunner("the host", timeout_s=SEARCH_TIMEOUT_S, max_pending=16)
+# This search reads the open files of every process, which takes longer on a crowded and busy host.
+BYSTANDER_TIMEOUT_S = 5.0
+BYSTANDER_THREADS = BlockingRunner("the host", timeout_s=BYSTANDER_TIMEOUT_S)
 
 
 @dataclass(frozen=True)
