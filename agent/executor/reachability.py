@@ -26,7 +26,7 @@ from agent.core.ids import PathId, Tag
 from agent.core.messages import ReachabilityReport
 from agent.core.model import Hierarchy
 from agent.executor.kit_output import separate_error
-from agent.system.clock import boottime_ms
+from agent.system.clock import boottime_ms, sleep_until_tick
 from agent.system.log import mark_output
 from recovery_kits.contract import Kit
 
@@ -70,7 +70,7 @@ class ReachabilityMonitor:
                     if self._needs_poll(node_context, spec)
                 ]
                 await asyncio.gather(*(self._poll_hierarchy(node_context, spec) for spec in specs))
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await (asyncio.sleep if self._kits else sleep_until_tick)(POLL_INTERVAL_S)
 
     def _needs_poll(self, node_context: NodeContext, spec: Hierarchy) -> bool:
         """Return whether a hierarchy has a kit to poll, or an earlier count that must be cleared."""

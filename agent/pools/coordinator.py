@@ -58,6 +58,7 @@ from agent.pools.worker_registry import WorkerRegistry
 from agent.runtime.approvals import PendingTask
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Rejection, Result, join_lines
+from agent.system.clock import sleep_until_tick
 
 POLL_INTERVAL_S = 0.5
 SYNC_INTERVAL_S = (
@@ -109,9 +110,13 @@ class Coordinator:
                 while True:
                     if self._context.config.guests:
                         await self._tick()
-                    await asyncio.sleep(POLL_INTERVAL_S)
+                    await self._pause()
         finally:
             self._ready_at = None  # The RPC handlers outlive this task, and must not assign from stale state.
+
+    async def _pause(self) -> None:
+        """Wait for the next poll. A cluster without guests has nothing to plan, and shares its wake-ups."""
+        await (asyncio.sleep if self._context.config.guests else sleep_until_tick)(POLL_INTERVAL_S)
 
     async def _update_balancers(self) -> None:
         """Keep the load balancers informed of where instances run.
@@ -127,7 +132,7 @@ class Coordinator:
                     if (pool_state := pool_states.get(spec.name)) is not None
                 }
                 await self._balancers.update(pool_states, self._registry.workers())
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await self._pause()
 
     def pending_tasks(self) -> Iterator[PendingTask]:
         """Yield the approval tasks for supervised pool changes and health policy restarts."""

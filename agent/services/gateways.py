@@ -18,6 +18,7 @@ from agent.core.enums import PeerStanding
 from agent.core.ids import NodeId, Tag
 from agent.plan.pools.gateways import ClusterFacts, GatewayStatus
 from agent.runtime.context import ServiceContext
+from agent.system.clock import sleep_until_tick
 from recovery_kits.contract import Kit
 
 if TYPE_CHECKING:
@@ -48,7 +49,7 @@ class GatewayService:
                     if started.get(tag) is not kit and (kit.gateway.is_enabled or kit.forwarding.is_enabled):
                         group.create_task(self._run_balancer(tag, kit))
                 started = dict(self._balancers())
-                await asyncio.sleep(POLL_INTERVAL_S)
+                await sleep_until_tick(POLL_INTERVAL_S)
 
     def _balancers(self) -> Mapping[Tag, HaproxyKit]:
         kits: Mapping[Tag, Any] = self._get_kits()

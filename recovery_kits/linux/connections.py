@@ -30,13 +30,14 @@ Port = Annotated[int, Meta(ge=0, le=65_535)]
 
 RESET_TIMEOUT_S = 0.5  # The longest time that a remove action spends on resetting connections.
 _RESET_BATCH = 128  # The kernel's error responses to one batch must fit in the socket's receive buffer.
-_SOCK_DIAG, _BY_FAMILY, _DESTROY = 4, 20, 21  # NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY and SOCK_DESTROY
+_SOCK_DIAG, _LIST_TCP, _DESTROY = 4, 18, 21  # NETLINK_SOCK_DIAG, TCPDIAG_GETSOCK and SOCK_DESTROY
 # The TCP states in which the kernel can send a reset, and the peer may not have received a FIN: ESTABLISHED,
 # FIN_WAIT1, CLOSE_WAIT, LAST_ACK and CLOSING.
 _OPEN = sum(1 << state for state in (1, 4, 8, 9, 11))
 _SYN_RECEIVED = 1 << 3  # The client of such a socket already considers itself connected.
 _FILTER, _JUMP, _MATCH_SOURCE = 1, 1, 7  # INET_DIAG_REQ_BYTECODE, INET_DIAG_BC_JMP and INET_DIAG_BC_S_COND
 _REQUEST = struct.Struct("=BBBxI48s")  # struct inet_diag_req_v2: family, protocol, extensions, states, ID
+_LIST_REQUEST = struct.Struct("=3xB48xI4x")  # struct inet_diag_req: extensions and states
 _INFO, _RESPONSE_BYTES = 2, 72  # INET_DIAG_INFO, and the size of struct inet_diag_msg
 _BYTE_COUNTS = struct.Struct("=120xQQ")  # struct tcp_info: tcpi_bytes_acked and tcpi_bytes_received
 _SOCKET_ID = slice(4, 52)  # The position of struct inet_diag_sockid in a response.
@@ -243,12 +244,10 @@ def _find_sockets(
     """Yield the family, ID and attributes of each TCP socket in one of `states` on one of `addresses`."""
     if not addresses:
         return
-    only_local = attribute(_FILTER, _compile_filter(addresses))
-    has_ipv4 = any(address.version == 4 for address in addresses)
-    for family in (socket.AF_INET, socket.AF_INET6) if has_ipv4 else (socket.AF_INET6,):
-        body = _REQUEST.pack(family, socket.IPPROTO_TCP, extensions, states, b"") + only_local
-        for response in responses(_SOCK_DIAG, _BY_FAMILY, DUMP, body):
-            yield family, response.content[_SOCKET_ID], response.content[_RESPONSE_BYTES:]
+    # Unlike SOCK_DIAG_BY_FAMILY, this request lists IPv4 and IPv6 in one pass over the kernel's hash table.
+    body = _LIST_REQUEST.pack(extensions, states) + attribute(_FILTER, _compile_filter(addresses))
+    for response in responses(_SOCK_DIAG, _LIST_TCP, DUMP, body):
+        yield response.content[0], response.content[_SOCKET_ID], response.content[_RESPONSE_BYTES:]
 
 
 def _compile_filter(addresses: Collection[Address]) -> bytes:

@@ -17,6 +17,8 @@ import time
 from collections.abc import Awaitable, Callable
 
 from agent.core.text.phrases import message
+from agent.system.blocking import shielded
+from agent.system.clock import sleep_until_tick
 from recovery_kits.contract import Check, Health, Tools
 from recovery_kits.filesystem.mounts import read_mounts
 from recovery_kits.linux.runtime_record import RuntimeRecord
@@ -34,6 +36,17 @@ POLL_INTERVAL_S = 1.0
 INSPECTION_INTERVAL_S, RESTART_DUE_INTERVAL_S = 60.0, 10.0
 # The shares of `timeouts.quick_check` for waiting until an interruption ends, and for one query of systemd.
 WAIT_SHARE, QUERY_SHARE = 0.6, 0.2
+
+_package_queries = dict[asyncio.AbstractEventLoop, asyncio.Future[float | None]]()  # The unfinished ones.
+
+
+async def _query_package_manager() -> float | None:
+    """Call `package_manager_start` in a thread. All units poll at the same tick, and share that call."""
+    loop = asyncio.get_running_loop()
+    if (query := _package_queries.get(loop)) is None:
+        query = _package_queries[loop] = loop.run_in_executor(None, package_manager_start)
+        query.add_done_callback(lambda _: _package_queries.pop(loop))
+    return await shielded(query)
 
 
 class GuardedUnit:
@@ -150,7 +163,7 @@ class GuardedUnit:
                 await guard.install_guard(self._tools.run, self.name, self._tools.mounts, owner=adopts)
                 is_due = upgrade_s is None and await self._report_restart_due()
                 inspect_s = time.monotonic() + (RESTART_DUE_INTERVAL_S if is_due else INSPECTION_INTERVAL_S)
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await sleep_until_tick(POLL_INTERVAL_S)
 
     async def stand_by(self) -> None:
         """Keep the guard installed and closed, even after `systemctl revert`."""
@@ -187,7 +200,7 @@ class GuardedUnit:
         return time.monotonic() - self._upgrade_seen_s < STOP_GRACE_S
 
     async def _poll_package_manager(self) -> float | None:
-        if (started_s := await asyncio.to_thread(package_manager_start)) is not None:
+        if (started_s := await _query_package_manager()) is not None:
             self._upgrade_seen_s = time.monotonic()
         return started_s
 

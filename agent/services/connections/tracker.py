@@ -31,6 +31,7 @@ from agent.runtime.context import ServiceContext
 from agent.services.connections.replication import MAX_CONNECTIONS, ConnectionList, ListReplicator
 from agent.services.connections.tickle_rounds import TickleRounds
 from agent.system.blocking import BlockingRunner
+from agent.system.clock import sleep_until_tick
 from recovery_kits.contract import Kit
 from recovery_kits.linux.connections import (
     AcceptCounter,
@@ -112,7 +113,7 @@ class ConnectionTracker:
                     self._update_resources()
                     if self._resources:
                         await self._poll()
-                        await asyncio.sleep(POLL_INTERVAL_S)
+                        await sleep_until_tick(POLL_INTERVAL_S)
                     else:
                         await self._state_changed.wait()
 

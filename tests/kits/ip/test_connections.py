@@ -195,7 +195,9 @@ def test_eni_remove_resets_connections_of_all_its_addresses(hosts: Hosts, tmp_pa
         assert_reset(client)
 
 
-def test_list_returns_connections_of_given_addresses_up_to_limit(hosts: Hosts) -> None:
+def test_list_returns_connections_of_given_addresses_up_to_limit(
+    hosts: Hosts, monkeypatch: pytest.MonkeyPatch
+) -> None:
     counter = hosts.sockets.enter_context(closing(AcceptCounter()))
     accepted = hosts.on_node(counter.read)
     expected = {}
@@ -206,6 +208,8 @@ def test_list_returns_connections_of_given_addresses_up_to_limit(hosts: Hosts) -
         assert sorted(hosts.list(*addresses)) == sorted(expected[address] for address in addresses)
     assert len(hosts.list(*expected, limit=2)) == 2
     assert counter.read() == accepted + 3
+    monkeypatch.setattr(connections, "responses", dump := Mock(wraps=connections.responses))
+    assert (len(hosts.list(*expected)), dump.call_count) == (3, 1)
 
 
 @both_families

@@ -207,6 +207,16 @@ def test_package_manager_is_detected_while_it_holds_its_lock() -> None:
     assert packages.package_manager_start() is None
 
 
+def test_units_share_one_query_of_the_package_manager(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(guarded_unit, "package_manager_start", query := Mock(side_effect=[None, 1.0]))
+    units = [guarded_unit.GuardedUnit(f"{name}.service", tools(host)) for name in "abc"]
+
+    async def poll_twice() -> list[list[float | None]]:
+        return [await asyncio.gather(*(unit._poll_package_manager() for unit in units)) for _ in range(2)]
+
+    assert (asyncio.run(poll_twice()), query.call_count) == ([[None] * 3, [1.0] * 3], 2)
+
+
 def test_mount_unit_cannot_be_guarded() -> None:
     with pytest.raises(BadParameter, match="can be guarded"):
         SystemdParameters(unit="srv.mount", guard=True)
