@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import struct
-
 
 def internet_checksum(data: bytes) -> int:
     """Compute the Internet checksum of `data`, which must have an even length."""
-    total: int = sum(struct.unpack(f"!{len(data) // 2}H", data))
-    while total >> 16:
-        total = (total & 0xFFFF) + (total >> 16)
-    return ~total & 0xFFFF
+    # The one's complement sum of the 16-bit words equals the whole number modulo 0xFFFF.
+    number = int.from_bytes(data, "big")
+    return -number % 0xFFFF if number else 0xFFFF

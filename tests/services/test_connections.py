@@ -243,7 +243,7 @@ def test_long_list_is_only_sampled_once_its_clients_have_been_reset(
     [
         (3.2, MAX_CONNECTIONS, 1.5),
         (21, MAX_CONNECTIONS, 5.5),
-        (2.2, 5, 10),
+        (0.7, 5, 14.5),
         (56, 5, 10),
         (3.2, SAMPLE_SIZE, 1.5),
     ],

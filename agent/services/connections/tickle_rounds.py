@@ -17,7 +17,7 @@ from itertools import chain, islice
 
 from recovery_kits.linux.connections import Connection
 
-SAMPLE_SIZE = 1_000
+SAMPLE_SIZE = 750
 MIN_ANSWERED_SHARE = 0.01  # A round counts as answered if the host has sent this many resets per connection.
 
 
