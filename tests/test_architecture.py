@@ -75,7 +75,7 @@ ALLOWED = {
         "agent.aws",
         *(
             f"agent.system.{name}"
-            for name in ("address_coverage", "addresses", "blocking", "devices", "manual")
+            for name in ("address_coverage", "addresses", "blocking", "devices", "manual", "ticks")
         ),
         *(f"agent.system.{name}" for name in ("package_hints", "quotations", "syscalls", "text", "threads")),
         *(f"agent.system.files.{name}" for name in ("atomic_file", "file_labels", "pem", "user_paths")),

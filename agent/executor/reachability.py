@@ -26,8 +26,9 @@ from agent.core.ids import PathId, Tag
 from agent.core.messages import ReachabilityReport
 from agent.core.model import Hierarchy
 from agent.executor.kit_output import separate_error
-from agent.system.clock import boottime_ms, sleep_until_tick
+from agent.system.clock import boottime_ms
 from agent.system.log import mark_output
+from agent.system.ticks import sleep_until_tick
 from recovery_kits.contract import Kit
 
 POLL_INTERVAL_S = 1.0

@@ -58,7 +58,7 @@ from agent.pools.worker_registry import WorkerRegistry
 from agent.runtime.approvals import PendingTask
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Rejection, Result, join_lines
-from agent.system.clock import sleep_until_tick
+from agent.system.ticks import sleep_until_tick
 
 POLL_INTERVAL_S = 0.5
 SYNC_INTERVAL_S = (

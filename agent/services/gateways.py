@@ -18,7 +18,7 @@ from agent.core.enums import PeerStanding
 from agent.core.ids import NodeId, Tag
 from agent.plan.pools.gateways import ClusterFacts, GatewayStatus
 from agent.runtime.context import ServiceContext
-from agent.system.clock import sleep_until_tick
+from agent.system.ticks import sleep_until_tick
 from recovery_kits.contract import Kit
 
 if TYPE_CHECKING:

@@ -13,23 +13,12 @@ from agent.core.ids import Instant
 # A shift of the wall clock by a second or more counts as a step. Slow polling is sufficient, because the
 # durations that depend on the wall clock are measured in hours.
 STEP_THRESHOLD_MS, POLL_INTERVAL_S = 1_000, 10.0
-_TICK_TOLERANCE_S = 1e-6
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 def boottime_ms() -> Instant:
     """Return the milliseconds since the host booted, including time spent suspended (CLOCK_BOOTTIME)."""
     return Instant(time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000)
-
-
-async def sleep_until_tick(interval_s: float) -> None:
-    """Sleep until the event loop's time is the next multiple of `interval_s`.
-
-    Polling loops that use this share their wake-ups, which cost more than most of their polls.
-    """
-    # The loop can run a timer early by the resolution of its clock, which must not count as another tick.
-    now_s = asyncio.get_running_loop().time() + _TICK_TOLERANCE_S
-    await asyncio.sleep(interval_s - now_s % interval_s + _TICK_TOLERANCE_S if interval_s else 0)
 
 
 class Clock:

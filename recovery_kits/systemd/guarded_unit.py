@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable
 
 from agent.core.text.phrases import message
 from agent.system.blocking import shielded
-from agent.system.clock import sleep_until_tick
+from agent.system.ticks import sleep_until_tick
 from recovery_kits.contract import Check, Health, Tools
 from recovery_kits.filesystem.mounts import read_mounts
 from recovery_kits.linux.runtime_record import RuntimeRecord

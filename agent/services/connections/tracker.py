@@ -31,7 +31,7 @@ from agent.runtime.context import ServiceContext
 from agent.services.connections.replication import MAX_CONNECTIONS, ConnectionList, ListReplicator
 from agent.services.connections.tickle_rounds import TickleRounds
 from agent.system.blocking import BlockingRunner
-from agent.system.clock import sleep_until_tick
+from agent.system.ticks import sleep_until_tick
 from recovery_kits.contract import Kit
 from recovery_kits.linux.connections import (
     AcceptCounter,

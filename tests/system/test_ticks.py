@@ -2,7 +2,7 @@
 
 import asyncio
 
-from agent.system.clock import sleep_until_tick
+from agent.system.ticks import sleep_until_tick
 from tests.support.virtual_time import VirtualTime
 
 
