@@ -212,6 +212,25 @@ def test_schedule_follows_a_failover_and_its_alarm_does_not_prevent_one(monkeypa
     simulate(scenario)
 
 
+@pytest.mark.slow
+def test_standby_that_has_no_list_reports_the_backups_of_the_owner(monkeypatch):
+    async def child(agent, *argv, env):
+        found = {"backup": [backup(0)]} if agent.me == "a" else {}
+        return msgspec.json.encode(PassReport(backups=found)).decode()
+
+    async def scenario(cluster):
+        a, b = cluster["a"], cluster["b"]
+        await cluster.start(cluster_toml("ab", preset="conservative"))
+        await cluster.until(lambda: bool(a.services.backups.backups()), 120, what="the owner's pass")
+        assert b.services.backups.backups() == []
+        assert await b.call(b.services.backups.cluster_backups()) == [backup(0)]
+
+    schedules = {"app": BackupTable(every_ms=DAY_S * 1_000)}
+    monkeypatch.setattr("agent.config.resolve.hierarchies.backup_schedules", lambda _: schedules)
+    monkeypatch.setattr(Agent, "run_program", child)
+    simulate(scenario)
+
+
 @pytest.mark.parametrize(
     ("text", "problem"),
     [

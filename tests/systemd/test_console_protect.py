@@ -212,6 +212,10 @@ def test_browser_shows_mistakes_plan_progress_and_result(cluster, language):
         assert user.submit({}) == {}
         assert user.text("run-done") in user.await_end()
         user.inspect("result")
+        user.open("test-takeover")
+        assert user.submit({}) == {}
+        assert user.phrase("note-test")[1:] in user.await_end()
+        user.inspect("test-plan")
 
         shell(active, f"mountpoint {DATA} && echo second >{DATA}/file")
         user.open("unprotect", "app")

@@ -57,6 +57,13 @@ def test_console_switchover_matches_plan_and_page_survives_node_loss(
     with launch_browser() as browser:
         page = open_page(browser, f"{url}#{token}")
         find_owner(page, "db-01").wait_for()
+        cluster.network.cut("db-02")  # Its console stays reachable, as through a tunnel.
+        page.get_by_text("Live from db-01").wait_for()
+        find_owner(page, "db-01").wait_for()
+        cluster.network.heal("db-02")
+        cluster.wait_connected()
+        cluster.wait_eligible("db-02")
+        page.reload()  # The page prefers the node that has served it.
         since = cluster.status("db-02").time
         with page.expect_response("**/v1/plan") as answer:
             page.get_by_text("Switch over to db-02…").click()
