@@ -13,6 +13,7 @@ import { NodeLoss, Upgrade } from "./plan.js";
 import { Workers } from "./instances.js";
 import { NodeMaintenance } from "./maintenance.js";
 import { legViews, replicaText } from "./mirror-model.js";
+import { resultText } from "./results.js";
 import { PATH_SHAPES, shape } from "./shapes.js";
 import { sh } from "./shell.js";
 import { Scrollable } from "./table.js";
@@ -55,9 +56,10 @@ function EraseForm({ model, mirror, node, verb, fields: others = [], toBody = ()
   const fields = [...others, { key: "confirmation", value: "", required: true, label: t("type", { word: disk }) }];
   const submit = async ({ confirmation, ...values }) => {
     const body = { node, ...toBody(values), confirmation };
-    const { accepted, text, error, mistakes } = await fetchReport(model, `/v1/mirrors/${encodeURIComponent(mirror.tag)}/${verb}`, body);
-    if (mistakes) return toRejection(mistakes, fields);
-    return accepted ? model.showResult(text) : { error: error ?? text };
+    const target = `/v1/mirrors/${encodeURIComponent(mirror.tag)}/${verb}`;
+    const report = await fetchReport(model, target, body);
+    if (report.mistakes) return toRejection(report.mistakes, fields);
+    return report.accepted ? model.showResult(resultText(target, body, report)) : { error: report.error ?? resultText(target, body, report) };
   };
   return html`<${Form} model=${model} heading=${t(`${verb}-it`, { tag: mirror.tag, node })} fields=${fields} submit=${submit} confirm=${{ text: t(verb) }}>${children}<//>`;
 }
