@@ -55,7 +55,7 @@ def filesystems() -> list[FilesystemView]:
     ]
 
 
-def test_overview_shows_free_space_except_to_a_guest(node: Node, browser: Any) -> None:
+def test_overview_shows_free_space_but_no_path_to_a_guest(node: Node, browser: Any) -> None:
     node.agent.statuses = [replace(status(), filesystems=filesystems())]
     window = ConsolePage(browser, node, locale="en-GB")
     window.wait_for("/mnt/DIR1 on db-01 is low on space: 1.2 GiB free (94 % used)")
@@ -66,7 +66,8 @@ def test_overview_shows_free_space_except_to_a_guest(node: Node, browser: Any) -
     assert not [*page_problems(window, "free space", check_accessibility=True), *window.errors]
     window.page.close()
     guest = ConsolePage(browser, node, "guest", locale="en-GB")
-    assert "GiB" not in guest.page.locator(".verdict").inner_text()
+    guest.wait_for("on db-01 is low on space: 1.2 GiB free (94 % used)")
+    assert not [text for text in ("/mnt/", "du -x") if text in guest.page.inner_text("main")]
     guest.page.close()
 
 
