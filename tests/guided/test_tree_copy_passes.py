@@ -80,7 +80,7 @@ def modify(path, chance, free_name):
             path.write_bytes(chance.randbytes(info.st_size))
             os.utime(path, ns=(info.st_atime_ns, info.st_mtime_ns))
         case 1 if is_plain:
-            path.chmod(chance.choice((0o700, 0o2750, 0o1777)))
+            path.chmod(chance.choice((0o700, 0o2750, 0o1755)))
         case 2 if is_plain:
             with suppress(OSError):  # The filesystem may have no extended attributes.
                 if "user.note" in os.listxattr(path):
