@@ -79,6 +79,7 @@ from agent.notify.notifier import Notifier
 from agent.readiness.checker import Readiness
 from agent.readiness.jobs.finder import JobFinder
 from agent.readiness.store_check import StoreCheck
+from agent.reconfig.deletions import deletion_notices
 from agent.runtime import downtime
 from agent.runtime.boot import report_end_of_boot
 from agent.runtime.context import ServiceContext
@@ -251,6 +252,7 @@ class Agent:
         self.store_check = StoreCheck(me, state_dir, self.conditions)
         self.operations = self._make_operations(runtime_dir)
         self.readiness = self._make_readiness()
+        self.readiness.service.previous_run_end = self._previous_run_end
         self._search_for_jobs()
         self._make_move_checks()
         self.context = self._make_context()
@@ -571,6 +573,8 @@ class Agent:
             self._executor.use(self._kits.kits, build_probes(config, self._kits.kits))
         # An action in progress, or a process that was started earlier, may still print a replaced secret.
         self._secrets = longest_first({*self.config.secrets, *config.secrets})
+        for notice in deletion_notices(self.config.cluster, config.cluster, boottime_ms()):
+            self.notices.add(notice)
         self.config = config
         self.comm.config_digest = config.digest
         self.external.update_config(config)

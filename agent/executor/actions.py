@@ -27,6 +27,7 @@ from agent.executor.activity import ActivityLog
 from agent.executor.checks.health_checks import HealthMonitor
 from agent.executor.checks.interruptions import Interruptions
 from agent.executor.checks.probe import Symptom
+from agent.executor.checks.unconfirmed import UnconfirmedChecks
 from agent.executor.fault_injection import FaultInjector
 from agent.executor.kit_output import describe_for_log, separate_check, separate_error
 from agent.executor.overtime import END_WAIT, SAMPLES_PER_TIMEOUT, Overtime
@@ -130,7 +131,9 @@ class ActionRunner:
         interruptions: Interruptions | None = None,
         before_start: Callable[[Tag], Awaitable[None]] = _no_wait,
         overtime: Overtime | None = None,
+        unconfirmed: UnconfirmedChecks | None = None,
     ) -> None:
+        self._unconfirmed = unconfirmed
         self._overtime = overtime or Overtime()
         self._before_start = before_start  # Raises KitError if a resource must not start.
         self._interruptions = interruptions or Interruptions()
@@ -307,6 +310,8 @@ class ActionRunner:
         tag = running.request.tag
         clock = asyncio.get_running_loop().time
         running.start_timer(clock())
+        if self._unconfirmed is not None:
+            self._unconfirmed.begin(running.request)
         futures: list[asyncio.Future[Any]] = [task, running.cancelled, running.ended]
         watches = list[asyncio.Task[None]]()
         if isinstance(kit, ShowsWorkload) and self._overtime.is_planned_stop(tag):
@@ -392,6 +397,8 @@ class ActionRunner:
         if running is self._latest.get(request.tag):
             del self._latest[request.tag]
             self._overtime.finish(request, outcome)
+        if self._unconfirmed is not None:
+            self._unconfirmed.finish(request, outcome)
         more = self._queued_results >= BATCH_THRESHOLD
         # The detail may name a path that is not UTF-8, which neither the journal nor a report could encode.
         detail, output = (

@@ -15,6 +15,7 @@ from agent.executor.background import BackgroundTasks
 from agent.executor.checks.health_checks import HealthChecks, HealthMonitor
 from agent.executor.checks.interruptions import Interruptions
 from agent.executor.checks.probe import Probe
+from agent.executor.checks.unconfirmed import UnconfirmedChecks
 from agent.executor.controls import KitControls
 from agent.executor.drains import ClientDrains
 from agent.executor.fault_injection import FaultInjector
@@ -82,6 +83,7 @@ class KitExecutor:
             interruptions=self._interruptions,
             before_start=self._require_complete_data,
             overtime=self._overtime,
+            unconfirmed=UnconfirmedChecks(conditions),
         )
         self.controls = KitControls(group, boottime_ms, feed, self.actions.end_wait)
         self._reachability = ReachabilityMonitor(group, feed)

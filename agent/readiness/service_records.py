@@ -40,7 +40,7 @@ from agent.storage.stores import StoreKind
 from agent.system.blocking import DiskRunner
 
 FILE_NAME = "service-records.json"
-REFRESH_INTERVAL_S = 300.0  # After a crash, the recorded time of service is early by up to this much.
+REFRESH_INTERVAL_S = 300.0  # The interval at which the time of a continuing service is stored.
 TRIAL_S = 600.0  # A later failure is not blamed on the move, even if no standby could probe until then.
 MAX_LISTED_FILES = 5
 MAX_PROBES = 256  # The oldest evidence is dropped, because addresses and ports change.
@@ -57,6 +57,7 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True):
     since_time: float | None = None  # See `ServiceView`.
     term: int = 0  # The latest term that the record covers.
     served_time: float | None = None
+    was_serving: bool = False  # See `ServiceView`.
     kernel: str = ""  # The kernel's release at `served_time`.
     config_digest: str = ""  # The configuration at `served_time`.
     passed_term: int = 0  # The latest term in which this node passed its trial.
@@ -100,6 +101,7 @@ class ServiceRecords:
         # The latest term in which each hierarchy has run here, and the monotonic time of its start.
         self._starts = dict[HierarchyId, tuple[int, float]]()
         self._refresh_at_s = 0.0
+        self.previous_run_end: float | None = None  # The Unix time at which the previous agent ended.
         rpc.register(CLEAR_TRIAL, self._handle_clear_request)
 
     async def load(self) -> None:
@@ -124,7 +126,15 @@ class ServiceRecords:
             changes = {field: getattr(current, field) for field in self._updated_fields.get(name, ())}
             probes = dict.fromkeys((*stored[name].reached_by, *current.reached_by))
             changes["reached_by"] = tuple(probes)[-MAX_PROBES:]
-            self._records[name] = replace(self._mark_gap(name, stored[name]), **changes)
+            self._records[name] = replace(self._mark_gap(name, self._end_service(stored[name])), **changes)
+
+    def _end_service(self, record: ServiceRecord) -> ServiceRecord:
+        """Extend a service that the previous agent did not see end to the last moment of that agent."""
+        if not record.was_serving or record.served_time is None:
+            return record
+        return replace(
+            record, served_time=max(record.served_time, self.previous_run_end or 0), was_serving=False
+        )
 
     async def save(self) -> None:
         """Bring the records up to date, and write them if they have changed. A failure is retried later."""
@@ -190,7 +200,11 @@ class ServiceRecords:
         self._update_serving()
         if (before := self._before_term.get(name)) is not None:
             self._update(
-                name, served_time=before.served_time, kernel=before.kernel, config_digest=before.config_digest
+                name,
+                served_time=before.served_time,
+                was_serving=False,
+                kernel=before.kernel,
+                config_digest=before.config_digest,
             )
 
     def _update_serving(self) -> None:
@@ -200,8 +214,8 @@ class ServiceRecords:
             for name in self._answering & self._node.context.machines.keys()
             if self._record(name).failure is None and self._missed_terms.get(name) != self._term(name)
         )
-        self._stamp(serving ^ self._serving)
-        self._serving = serving
+        changed, self._serving = serving ^ self._serving, serving
+        self._stamp(changed)
 
     def has_passed(self, name: HierarchyId) -> bool:
         """Return whether this node has passed its trial in the hierarchy's current term."""
@@ -234,8 +248,10 @@ class ServiceRecords:
         """Return the record of a hierarchy, with the changes that `find_changes` last found."""
         record, found = self._record(name), self._views.get(name)
         if found is not None and found.served_time == record.served_time:
-            return found
-        return ServiceView(served_time=record.served_time, since_time=record.since_time)
+            return replace(found, was_serving=record.was_serving)
+        return ServiceView(
+            served_time=record.served_time, since_time=record.since_time, was_serving=record.was_serving
+        )
 
     async def find_changes(self, name: HierarchyId) -> ServiceView:
         """Determine what has changed on this node since it last served a hierarchy, and return the view."""
@@ -276,7 +292,11 @@ class ServiceRecords:
             if self._record(name).served_time is None:
                 self.has_first_service.set()
             self._update(
-                name, served_time=time.time(), kernel=os.uname().release, config_digest=self._config_digest()
+                name,
+                served_time=time.time(),
+                was_serving=name in self._serving,
+                kernel=os.uname().release,
+                config_digest=self._config_digest(),
             )
 
     def _record(self, name: HierarchyId) -> ServiceRecord:

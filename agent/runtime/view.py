@@ -120,6 +120,11 @@ class ClusterView:
         """Return whether this node has quorum, so that the unreachable nodes cannot form a majority."""
         return self._node_context.has_majority(at)
 
+    def is_held(self, name: HierarchyId) -> bool:
+        """Return whether an operator's stop keeps a configured hierarchy out of service."""
+        context = self._node_context
+        return name in context.machines and context.authority.register(name).held
+
     def stops_committed_since(self, since_ms: int) -> list[HierarchyId]:
         """Return the hierarchies that this node owned last, and whose stop the arbiter has just stored."""
         context = self._node_context

@@ -106,6 +106,21 @@ async def test_failed_trial_makes_standby_not_ready_until_it_passes_one(tmp_path
 
 
 @on_loop
+async def test_service_that_a_crash_has_ended_lasts_until_the_last_write_of_that_agent(tmp_path):
+    state = tmp_path / "b" / "state"
+    (state / "journal").mkdir(parents=True)
+    (state / "journal" / "journal-0.jsonl").touch()
+    os.utime(state / "journal" / "journal-0.jsonl", (1_250, 1_250))
+    (state / service_records.FILE_NAME).write_text(
+        json.dumps({NAME: {"served_time": 1_000, "was_serving": True}})
+    )
+    async with running_node(tmp_path / "b", PEER, web_config(tmp_path)) as b:
+        await until(lambda: b.agent.readiness.service.view(NAME).served_time)
+        view = b.agent.readiness.service.view(NAME)
+        assert (view.served_time, view.was_serving) == (1_250, False)
+
+
+@on_loop
 async def test_failed_trial_survives_restart_until_operator_clears_it(tmp_path, blocked):
     async with health_server() as local:
         text = web_config(tmp_path, settings=health_check(local))

@@ -330,6 +330,7 @@ async def test_activation_notice_states_version_and_origin(tmp_path: Path, text:
         assert (await a.reloader.reload()).accepted
         assert [each.notice.text for each in notices_of_kind(a.agent, "config-loaded")] == [
             "Activated configuration version 2, applied from b to all nodes.",
+            "Deleted web from the configuration.",
             "Activated configuration version 3 from this node's file.",
         ]
 

@@ -41,7 +41,9 @@ ADDED_FIELDS = {
     "host": {"jobs", "is_test", "protected_hierarchy"},
     "pool-report": {"output"},
     "pool-show": {"output"},
+    "readiness": {"was_serving"},
     "resource-activity": {"output"},
+    "shortfalls": {"was_serving"},
     "takeover-needs": {"directories"},
     "used-paths": {"learned"},
 }

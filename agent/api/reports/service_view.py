@@ -15,6 +15,8 @@ class ServiceView(msgspec.Struct, frozen=True, kw_only=True):
     since_time: float | None = None
     changes: list[str] = []  # Any of "kernel", "packages", "configuration" and "files".
     changed_files: list[str] = []  # The first few of the changed files that the hierarchy relies on.
+    # The node was still serving at `served_time`, so its service has ended up to a few minutes later.
+    was_serving: bool = False
 
 
 def is_untested(service: ServiceView | None) -> bool:

@@ -24,6 +24,7 @@ _ABSENCES = frozenset({"lost", "left", "never-heard"})  # These are both standin
 _NO_MAJORITY = frozenset({"votes", "unreached"})
 # The reasons why no other node replaces an absent owner.
 _BLOCKERS = _NO_MAJORITY | {"arbiter_bound", "isolated", "declined", "lacks-writes", "unfit"}
+_MAINTENANCE_ADVICE = frozenset({"end-maintenance", "end-renewed-maintenance", "finish-protect"})
 # The headlines that only repeat the absence, and those that say what the takeover waits for.
 _PLAIN_HEADLINES = frozenset({"silent", "not-in-service"})
 _WAITING_HEADLINES = frozenset({"confirming", "fencing"})
@@ -147,15 +148,39 @@ def _claim_outage(symptoms: Symptoms, fault: Fault, view: HierarchyView) -> None
         fault.effect = describe_services("unattended", [item.name for item in fault.headlines])
         fault.consequences.remove(describe_headline(view))
     blockers = [reason for reason in symptoms.find_reasons(view) if reason.id in _BLOCKERS]
-    if is_first and blockers:
-        fault.cause = describe_reason(blockers[0], "cause-with-absence", nodes=fault.nodes)
-    if is_first:
+    if is_first and headline in _PLAIN_HEADLINES and _claim_maintenance(symptoms, fault, view):
+        blockers = []
+    elif is_first:
+        if blockers:
+            fault.cause = describe_reason(blockers[0], "cause-with-absence", nodes=fault.nodes)
         fault.advice = _advise(view, blockers) or fault.advice
     if headline == "fencing":
         _claim_fencing(symptoms, fault, view)
     details = {*_BLOCKERS, "answer-yes", "answer-no"}
     symptoms.claim_reasons(fault, view, lambda reason: is_first and reason in blockers[:1])
     symptoms.claim_reasons(fault, view, lambda reason: reason.id in details, show=True)
+
+
+def _claim_maintenance(symptoms: Symptoms, fault: Fault, view: HierarchyView) -> bool:
+    """Make maintenance the cause if it keeps a node from replacing the absent one. Return whether it does."""
+    assert view.verdict is not None
+    quorum = symptoms.quorum
+    if view.verdict.tone == "off" or (quorum is not None and quorum.reachable < quorum.needed):
+        return False
+    for reason in symptoms.find_reasons(view):
+        name = str(reason.values.get("node", view.name))
+        can_serve = reason.id == "maintenance" or not view.in_sync or name in view.in_sync
+        if reason.id in {"maintenance", "node-maintenance"} and can_serve:
+            cause = finding("maintenance-blocks", name=name, until=reason.values["until"], nodes=fault.nodes)
+            remedies = (
+                advice
+                for advice in view.verdict.advice
+                if advice.id in _MAINTENANCE_ADVICE and advice.values.get("name", name) == name
+            )
+            fault.cause, fault.advice = cause, next(remedies, fault.advice)
+            symptoms.claim_reasons(fault, view, reason.__eq__)
+            return True
+    return False
 
 
 def _claim_fencing(symptoms: Symptoms, fault: Fault, view: HierarchyView) -> None:

@@ -77,6 +77,7 @@ class Symptoms:
     def __init__(self, status: StatusReport, health: HealthReport, evidence: Evidence) -> None:
         self.status = status
         self.evidence = evidence
+        self.quorum = health.quorum
         self.faults = list[Fault]()
         self._problems = health.problems
         self._open_problems = dict(enumerate(health.problems))

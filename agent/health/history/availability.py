@@ -5,6 +5,7 @@ A node's own events give the hierarchy's state on that node while its agent was 
 Invariants:
 - Time that no agent observed counts as unknown, never as in service.
 - Time before a hierarchy was first in service counts as unknown, never as an outage.
+- A deleted hierarchy has no outage, so a new one with its name inherits none.
 - Probes and stalls only turn uptime into an outage, so they never shorten one.
 """
 
@@ -12,7 +13,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, dropwhile, groupby
-from operator import itemgetter
+from math import inf
+from operator import attrgetter, itemgetter
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -24,8 +26,9 @@ from agent.health.service_state import interrupts_service
 
 UP, FAILURE, PLANNED, UNKNOWN = "in-service", "failure", "planned", "unknown"
 OFF = "off"  # A per-node state: the node does not run the hierarchy, which is not a failure in itself.
+DELETED = "deleted"  # A per-node state: the hierarchy has left the configuration.
 _START_EVENTS = {"adopted", "in-service"}
-MAX_GAP_S = 1.0  # The first probes of an address start within this time after a hierarchy has started.
+MAX_GAP_S = 1.0  # The first probes and checks start within this time after a start or a repair.
 _LASTING_FAULTS = {"client-path-failed", "writes-stalled"}
 # The other events end a fault, and may tell for how long it has lasted.
 _FAULT_EVENTS = {
@@ -95,6 +98,7 @@ def availability(
         change for node in runs for change in _state_changes(hierarchy, node, runs[node], resources=resources)
     ]
     pieces = _with_observations(_cluster_spans(changes), hierarchy, resources, runs)
+    pieces = _join_failures(list(pieces))
     if may_run_unseen:
         pieces = _doubt_last_outage(list(pieces))
     if _includes_first_start(hierarchy, runs):
@@ -128,6 +132,17 @@ def _select(run: AgentRun, hierarchy: str, tags: Collection[str]) -> _Run:
     return _Run(
         run, [event for event in run.select(hierarchy, tags) if event.time <= (run.until or event.time)]
     )
+
+
+def _join_failures(spans: Sequence[_Span]) -> Iterator[_Span]:
+    """Drop the moment of uptime between a repair and the failure that the checks after it have found."""
+    groups = [list(group) for _, group in groupby(spans, key=attrgetter("kind"))]
+    for index, group in enumerate(groups):
+        if group[0].kind == UP and 0 < index < len(groups) - 1:
+            before, after = groups[index - 1][0], groups[index + 1][0]
+            if before.kind == after.kind == FAILURE and after.since - group[0].since < MAX_GAP_S:
+                continue
+        yield from group
 
 
 def _doubt_last_outage(spans: Sequence[_Span]) -> Iterator[_Span]:
@@ -179,14 +194,17 @@ def _state_changes(
             start.time, node, kind, "the agent has not yet determined whether the hierarchy is running"
         )
         states, pools_down = _ResourceStates(resources), dict[tuple[str | None, str], str]()
-        for event in _defer_drained_moves(_hierarchy_events(hierarchy, run)):
+        for event in _defer_drained_moves(_without_steps_of_stops(list(_hierarchy_events(hierarchy, run)))):
+            if _is_deletion(event) and event.tag is None:
+                yield _StateChange(event.time, node, DELETED, event.text)
+                continue
             before = _as_served(kind, "", pools_down)[0]
             _track_pools(event, pools_down)
             new_kind, reason = states.apply(event, kind)
             served, reason = _as_served(new_kind, reason, pools_down)
             if served != before:
                 # A stop that no earlier event announced interrupted the service when it began.
-                is_unannounced = event.kind == "out-of-service" and before == UP
+                is_unannounced = (event.kind == "out-of-service" or _is_removal(event)) and before == UP
                 yield _StateChange(
                     silence_start(event) if is_unannounced else event.time, node, served, reason
                 )
@@ -205,6 +223,17 @@ def _state_changes(
 def _begins_with_adoption(hierarchy: str, run: _Run) -> bool:
     kinds = (event.kind for event in _hierarchy_events(hierarchy, run) if event.kind not in _POOL_EVENTS)
     return next(kinds, "") == "adopted"
+
+
+def _without_steps_of_stops(events: Sequence[EventView]) -> list[EventView]:
+    """Return `events` without the removals that belong to a stop of the whole hierarchy."""
+    result, stop_start = list[EventView](), inf
+    for event in reversed(events):
+        if event.kind == "out-of-service":
+            stop_start = silence_start(event)
+        if not (_is_removal(event) and event.time >= stop_start):
+            result.append(event)
+    return result[::-1]
 
 
 def _defer_drained_moves(events: Iterable[EventView]) -> list[EventView]:
@@ -260,32 +289,49 @@ def _hierarchy_events(hierarchy: str, run: _Run) -> Iterator[EventView]:
 
 
 class _ResourceStates:
-    """The resources of a hierarchy that have started or failed during one run of a node's agent."""
+    """The resources of a hierarchy that have started, stopped or failed during one run of a node's agent."""
 
     def __init__(self, resources: Sequence[ResourceView]) -> None:
-        self._resources, self._failed, self._started = resources, set[str](), set[str]()
+        self._resources = resources
+        self._failed = set[str]()
+        self._started = set[str]()
+        self._stopped = set[str]()  # These were stopped while the hierarchy stayed on the node.
+        self._is_starting = False  # Only the end of a start ends an outage, not the repair of one resource.
 
     def apply(self, event: EventView, kind: str) -> tuple[str, str]:
         """Return the hierarchy's state on the node after `event`, with the reason. It was `kind` before."""
         if event.kind in _START_EVENTS or event.kind in _STOP_EVENTS:
-            self._failed, self._started = set(), set()
+            self._failed, self._started, self._stopped = set(), set(), set()
+            self._is_starting = False
             if event.kind in _START_EVENTS:
                 return UP, ""
             return (kind, "") if kind == OFF else (_STOP_EVENTS[event.kind], event.text)
-        # A warning reports the failure of a resource that still does its work.
-        is_failure = event.kind == "resource-failed" and event.severity != "warning"
-        if event.tag is None or not (is_failure or _is_repair(event)):
+        self._is_starting = kind == OFF or (self._is_starting and kind != UP)
+        if event.tag is None:
             return kind, ""
-        was_interrupted = interrupts_service(self._resources, self._failed)
-        if _is_repair(event):
+        was_interrupted = self._is_interrupted()
+        if _is_repair(event) or _is_deletion(event):
             self._failed.discard(event.tag)
+            self._stopped.discard(event.tag)
             self._started.add(event.tag)
-        else:
+        elif _is_removal(event):
+            if not self._is_starting and any(resource.tag == event.tag for resource in self._resources):
+                self._stopped.add(event.tag)
+            if kind == UP and self._is_interrupted():
+                return PLANNED, f"{event.tag} was stopped or restarted on request"
+        # A warning reports the failure of a resource that still does its work.
+        elif event.kind == "resource-failed" and event.severity != "warning":
             self._failed.add(event.tag)
-        if interrupts_service(self._resources, self._failed):
-            category = PLANNED if event.severity == "info" else FAILURE  # Maintenance lowers the severity.
-            return (kind, "") if _is_repair(event) else (category, f"{event.tag}: {event.text}")
-        return UP if was_interrupted or self._has_started_in_part() else kind, ""
+            if interrupts_service(self._resources, self._failed):
+                # Maintenance lowers the severity.
+                return PLANNED if event.severity == "info" else FAILURE, f"{event.tag}: {event.text}"
+        else:
+            return kind, ""
+        has_resumed = was_interrupted and not self._is_starting
+        return UP if not self._is_interrupted() and (has_resumed or self._has_started_in_part()) else kind, ""
+
+    def _is_interrupted(self) -> bool:
+        return interrupts_service(self._resources, self._failed | self._stopped)
 
     def _has_started_in_part(self) -> bool:
         """Return whether a start lacks its `in-service` event only because optional resources failed."""
@@ -303,6 +349,18 @@ def _is_repair(event: EventView) -> bool:
     return is_restored or event.kind == "resource-recovered"
 
 
+def _is_removal(event: EventView) -> bool:
+    return (
+        event.kind == "action-finished"
+        and event.action in {"remove", "force-remove"}
+        and event.outcome == "ok"
+    )
+
+
+def _is_deletion(event: EventView) -> bool:
+    return event.kind == "config-loaded" and (event.phrase or {}).get("id") == "config-deleted"
+
+
 def _cluster_spans(changes: Sequence[_StateChange]) -> Iterator[_Span]:
     """Combine the per-node state changes of a hierarchy into its cluster-wide state over time.
 
@@ -317,7 +375,7 @@ def _cluster_spans(changes: Sequence[_StateChange]) -> Iterator[_Span]:
     down = _Span(0.0, FAILURE, "the hierarchy was not running when the agents started")
     for time, simultaneous in groupby(sorted(changes, key=_change_time), key=_change_time):
         for change in simultaneous:
-            settled = change.kind == UNKNOWN and by_node[change.node].kind == OFF
+            settled = change.kind == DELETED or (change.kind == UNKNOWN and by_node[change.node].kind == OFF)
             by_node[change.node] = change._replace(kind=OFF) if settled else change
             if change.kind == UP:
                 others = {
@@ -326,6 +384,8 @@ def _cluster_spans(changes: Sequence[_StateChange]) -> Iterator[_Span]:
                 by_node = {change.node: change, **others}
             elif change.kind in {FAILURE, PLANNED}:
                 down = _Span(time, change.kind, change.reason, change.node)
+            elif change.kind == DELETED:
+                down = _Span(time, UNKNOWN, change.reason)
         active = next((node for node, latest in by_node.items() if latest.kind == UP), None)
         unknown_reason = next((latest.reason for latest in by_node.values() if latest.kind == UNKNOWN), None)
         if active is not None:

@@ -202,7 +202,7 @@ def _timeline(events: Sequence[EventView], sought: int, releases: Releases) -> T
     first = events[sought]
     failure, is_rollback = releases.failure_before(first)
     before, after = _takeover_events(events, sought)
-    steps = [*_steps_until_owned(before, after), *action_steps(after)]
+    steps = [*_steps_until_owned(before, after), *_merge_retries(action_steps(after))]
     steps.sort(key=lambda step: step.start_ms)
     start_ms, end_ms = min([first.at_ms, *(step.start_ms for step in steps)]), after[-1].at_ms
     return TimelineReport(
@@ -226,6 +226,16 @@ def _timeline(events: Sequence[EventView], sought: int, releases: Releases) -> T
             for step in steps
         ],
     )
+
+
+def _merge_retries(steps: Iterable[TimedStep]) -> list[TimedStep]:
+    """Return one step for all failed attempts of an action, and one for its last successful attempt."""
+    merged = dict[tuple[str, bool], TimedStep]()
+    for step in steps:
+        key = step.name, step.outcome == "ok"
+        is_retry = key in merged and step.outcome != "ok"
+        merged[key] = step._replace(start_ms=merged[key].start_ms) if is_retry else step
+    return list(merged.values())
 
 
 def _steps_until_owned(before: Sequence[EventView], after: Sequence[EventView]) -> list[TimedStep]:

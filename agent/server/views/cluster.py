@@ -5,6 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from agent.api.reports import (
     ClientPathView,
     HierarchyOnNode,
@@ -18,12 +20,13 @@ from agent.api.reports import (
     ResourceView,
     SharedFaultView,
 )
+from agent.api.reports.service_view import ServiceView
 from agent.api.reports.status import RestartView
 from agent.config.model import Config
 from agent.config.toml.host_port import HostPort
 from agent.core import reporting
 from agent.core.enums import PathState, PeerStanding, Phase, ReadinessState
-from agent.core.ids import NodeId, Tag
+from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import HierarchyReport, Maintenance, ResourceReport
 from agent.core.model import Hierarchy
 from agent.core.node import Node
@@ -99,6 +102,14 @@ def _last_heartbeat_time(peer: PeerState) -> float | None:
         return None
     ago_ms = boottime_ms() - max(path.heard_at for path in peer.paths.values())
     return time.time() - ago_ms / 1_000
+
+
+def _service_view(agent: ReportSource, node: NodeId, hierarchy: HierarchyId) -> ServiceView | None:
+    """Return when a node last served. If it fell silent while serving, that is its last heartbeat."""
+    view, peer = agent.readiness.known.service_of(node, hierarchy), agent.node.state.peers.get(node)
+    if view is None or peer is None or not view.was_serving or not (heard := _last_heartbeat_time(peer)):
+        return view
+    return replace(view, served_time=heard, was_serving=False)
 
 
 def hierarchy_view(
@@ -199,7 +210,7 @@ def _hierarchy_on(
         readiness=readiness.value if readiness else "",
         shortfalls=[problem.text for problem in problems],
         shortfall_phrases=[problem.phrase for problem in problems],
-        service=None if is_owner else agent.readiness.known.service_of(name, spec.name),
+        service=None if is_owner else _service_view(agent, name, spec.name),
         awaits_check=report is not None and _awaits_check(agent.config, spec, name, report),
         lacks_quorum=takeover_quorum_problem(node, spec.name, name, at, unwritable=unwritable)
         if report

@@ -161,6 +161,52 @@ def test_time_before_an_agent_start_without_a_known_downtime_is_unknown() -> Non
     assert spans(view)[0] == (50, 850, "unknown")
 
 
+def finished(at: float, action: str, tag: str, took_s: float = 0.0) -> EventView:
+    return make_event(
+        A, at, "action-finished", tag=tag, action=action, outcome="ok", took_ms=int(took_s * 1_000)
+    )
+
+
+@pytest.mark.parametrize(
+    ("tag", "expected"), [("web", [(100, 13, "planned")]), ("batch", []), ("deleted", [])]
+)
+def test_restart_of_a_needed_resource_is_planned_downtime(tag: str, expected: object) -> None:
+    view = compute_availability(*RUNNING, finished(101, "remove", tag, 1), finished(113, "restore", tag, 12))
+    assert spans(view) == expected
+
+
+def test_removal_in_an_unannounced_stop_is_a_failure() -> None:
+    stop = finished(102, "remove", "web", 1), make_event(A, 103, "out-of-service", took_ms=3_000)
+    assert spans(compute_availability(*RUNNING, *stop, make_event(B, 105, "in-service"))) == [
+        (100, 5, "failure")
+    ]
+
+
+def test_outage_continues_if_the_next_resource_fails_to_start() -> None:
+    view = compute_availability(
+        *RUNNING,
+        make_event(A, 100, "move-begun"),
+        make_event(A, 100, "out-of-service"),
+        make_event(A, 101, "resource-failed", tag="db"),
+        finished(200, "restore", "db"),
+        make_event(A, 210, "resource-failed", tag="web"),
+    )
+    assert spans(view) == [(100, 1, "planned"), (101, DAY_S - 101, "failure")]
+
+
+@pytest.mark.parametrize(("gap_s", "count"), [(0.2, 1), (5, 2)])
+def test_outage_continues_only_if_the_next_failure_follows_the_repair_at_once(
+    gap_s: float, count: int
+) -> None:
+    view = compute_availability(
+        *RUNNING,
+        make_event(A, 100, "resource-failed", tag="db"),
+        make_event(A, 200, "resource-recovered", tag="db"),
+        make_event(A, 200 + gap_s, "resource-failed", tag="web"),
+    )
+    assert [span.kind for span in view.spans] == ["failure"] * count
+
+
 def test_agent_restart_is_unknown_only_until_adoption() -> None:
     view = compute_availability(
         *RUNNING, agent_started(A, 101, 1), make_event(A, 102, "adopted"), make_event(A, 102, "in-service")

@@ -230,6 +230,16 @@ def test_failed_takeover_is_incomplete_and_shows_failed_step() -> None:
     assert report.total_ms == 400
 
 
+def test_failed_attempts_of_an_action_are_one_step() -> None:
+    story = EventLog()
+    story.ownership_sought(1_000, "owner-lost")
+    for at_ms in range(2_000, 92_001, 30_000):
+        story.action_finished(at_ms, 500, "restore", "db", "failed")
+    story.action_finished(100_000, 700, "restore", "db")
+    steps = [(step.name, step.length_ms, step.outcome) for step in story.newest_timeline().steps]
+    assert steps == [("restore db", 90_500, "failed"), ("restore db", 700, "ok")]
+
+
 def test_first_start_without_ownership_has_no_timeline() -> None:
     story = EventLog()
     story.ownership_sought(1_000, "first-start")
