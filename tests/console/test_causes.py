@@ -164,6 +164,22 @@ def test_page_opens_at_the_hierarchy_that_has_the_fault(node: Node, browser: Any
     page.close()
 
 
+def test_topology_gives_the_cause_and_the_failed_owner_is_not_starting(
+    node: Node, browser: Any, monkeypatch
+) -> None:
+    report(node, monkeypatch, outage(), DISK_FULL)
+    window = ConsolePage(browser, node, locale="en-GB")
+    page, cause = window.page, english("cause.disk-full", path="/mnt/DIR1")
+    page.locator("#headline").get_by_text(cause).wait_for()
+    assert english("page.role-failed") in page.inner_text(".map thead")
+    page.get_by_role("link", name="Topology").click()
+    page.locator('[data-id="service:groupware"]').first.click()
+    page.locator(".topo-facts").get_by_text(cause).wait_for()
+    assert FREE_SPACE.command in page.inner_text("dialog")
+    page.close()
+    assert window.errors == []
+
+
 def test_guest_sees_the_outage_without_its_cause(node: Node, browser: Any, monkeypatch) -> None:
     report(node, monkeypatch, outage(), DISK_FULL, TYPO)
     window = ConsolePage(browser, node, "guest", locale="en-GB")

@@ -169,6 +169,28 @@ def test_strip_counts_overlapping_failures_once_and_claims_nothing_without_their
     window.page.close()
 
 
+def test_strip_shows_the_time_that_no_agent_observed(node: Node, browser: Any) -> None:
+    node.agent.stored_events = history(
+        (7_200, "db-01", "in-service", {}),
+        (600, "db-01", "agent-started", {"took_ms": 3_000_000}),
+        (600, "db-01", "adopted", {}),
+    )
+    window = ConsolePage(browser, node, locale="en-GB")
+    window.page.wait_for_selector(".ran .unseen", state="attached")
+    assert window.page.locator(".ran .head p").text_content() == "50 min 0 s not observed"
+    window.page.close()
+
+
+def test_switchover_dialog_says_that_another_move_has_come_first(node: Node, browser: Any) -> None:
+    window = ConsolePage(browser, node, locale="en-GB")
+    window.page.get_by_text("Switch over to db-02…").click()
+    node.agent.statuses = [status(replace(hierarchy(owner="db-02", phases=("stopped", "running")), term=99))]
+    window.wait_for("Another move, stop or restart has come first")
+    assert "in service on db-02" in window.page.inner_text("dialog")
+    window.page.close()
+    assert window.errors == []
+
+
 def test_strip_learns_of_failure_and_manual_restart_on_another_node(node: Node, browser: Any) -> None:
     restart = {"tag": "cyde_5_0", "action": "restore", "outcome": "ok"}
     events = history(

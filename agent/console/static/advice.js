@@ -3,6 +3,7 @@ import { html } from "./vendor/htm-preact-3.1.1.js";
 import { causes, isExplained, leadingCause } from "./causes.js";
 import { Command, noBreak } from "./dialog.js";
 import { alarms, detailsCommand, problems } from "./health.js";
+import { EndMaintenance } from "./maintenance.js";
 import { TONE_SHAPES, shape } from "./shapes.js";
 import { sh } from "./shell.js";
 import { spaceAdvice } from "./space.js";
@@ -10,6 +11,7 @@ import { Tasks, pendingTasks } from "./tasks.js";
 import { moment, t, verdictText } from "./words.js";
 
 const LAST_RESORTS = new Set(["force-quorum", "owner-off"]); // These steps cause a split-brain if a node is still running.
+const MAINTENANCE_ADVICE = new Set(["end-maintenance", "end-renewed-maintenance"]);
 const BACKEND_ADVICE = new Set(["start-backends", "repair-backends"]);
 
 /** Return the buttons that carry out `advice` for `hierarchy`, as [label, API path, request body]. Advice for another hierarchy has none. */
@@ -48,7 +50,10 @@ function symptomAdvice(status, hierarchy) {
 /** Return the buttons that carry out `advice`, as [label, handler]. */
 function buttons(model, hierarchy, advice) {
   const actions = hierarchy && model.canOperate ? adviceActions(hierarchy, advice) : [];
+  const { name } = advice.values ?? {};
+  const endsOutage = model.canOperate && ["down", "unknown"].includes(hierarchy?.verdict.tone) && MAINTENANCE_ADVICE.has(advice.id);
   return [
+    ...(endsOutage ? [[`${t("end-maintenance-of", { name })}…`, () => model.set({ dialog: { Box: EndMaintenance, name, isNode: name in hierarchy.nodes } })]] : []),
     ...(BACKEND_ADVICE.has(advice.id) ? [[t("show-backends"), () => { location.hash = "#/pools"; }]] : []),
     ...actions.map(([label, target, body]) => [label, () => model.sendCommand(target, body)]),
   ];

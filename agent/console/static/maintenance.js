@@ -24,7 +24,7 @@ function StartMaintenance({ model, name, isNode }) {
     <h3>${t("as-command")}</h3><${Command} text=${command} /><//>`;
 }
 
-function EndMaintenance({ model, name, isNode, stops }) {
+export function EndMaintenance({ model, name, isNode, stops }) {
   const submit = () => model.sendCommand("/v1/maintenance", { name, for_ms: 0 });
   return html`<${Dialog} model=${model} heading=${t("end-maintenance-it", { name })} confirm=${{ text: t("end-maintenance"), submit }} cancelLabel=${t("go-on")}>
     <p class="lead">${t(isNode ? "end-node-maintenance-means" : stops ? "end-stopped-maintenance-means" : "end-maintenance-means", { name })}</p>

@@ -63,7 +63,7 @@ function quorumText({ quorum: mode, health }) {
 function servedText(node, { served_time: served, since_time: since, changes, changed_files: files }, now) {
   if (!served) return since ? t("served-not-since", { node, time: moment(since, now) }) : t("served-never", { node });
   const names = { kernel: t("changed-kernel"), packages: t("changed-packages"), configuration: t("changed-configuration"), files: t("changed-files", { files: [...new Set(files)] }) };
-  const values = { node, time: moment(served, now), changes: changes.map((change) => names[change] ?? change) };
+  const values = { node, time: moment(served, now, false), changes: changes.map((change) => names[change] ?? change) };
   return changes.length ? t("served-changed", values) : t("served-last", values);
 }
 
@@ -137,6 +137,8 @@ function role(status, hierarchy, node) {
   const standing = status.nodes.find((peer) => peer.name === node)?.standing ?? "never-heard";
   const onNode = hierarchy.nodes[node];
   if (["lost", "left", "never-heard"].includes(standing)) return [{ lost: "osf", left: "isu" }[standing] ?? "unknown", standing];
+  const hasFailed = onNode.phase === "starting" && hierarchy.resources.some(({ nodes }) => nodes[node]?.state === "OSF"); // The phase outlasts a failed start.
+  if (node === hierarchy.owner && hasFailed) return ["osf", "failed"];
   if (node === hierarchy.owner) return { running: ["isp", "runs"], starting: ["busy", "starts"], stopping: ["busy", "stops"] }[onNode.phase] ?? ["unknown", "owns"];
   return onNode.eligible ? ["osu", hierarchy.owner ? "fit" : "idle"] : ["isu", "unfit"];
 }

@@ -4,6 +4,7 @@
 // `state` is a key of SEVERITY, `facts` are [name, value] pairs, and a wire is {node, inbound}: a connection to or from a node.
 // An element without current evidence has the state "unknown".
 import { backendView } from "./backend-model.js";
+import { causeText, causes, consequenceTexts, otherReasons } from "./causes.js";
 import { headline, isReachable, summary } from "./health.js";
 import { legViews, replicaText } from "./mirror-model.js";
 import { sh } from "./shell.js";
@@ -178,10 +179,15 @@ function serviceElement(evidence, hierarchy) {
   const views = (evidence.topology?.addresses ?? []).filter((view) => view.hierarchy === name);
   const children = unique(views.map(({ address }) => address)).map((address) => addressElement(evidence, hierarchy, views.filter((view) => view.address === address)));
   const text = headline(hierarchy) + (tone === "warning" && verdict.id === "in-service" && !verdict.headline ? `${t("comma")}${t("health-degraded")}` : "");
+  // As in the overview, the remedies of the causes replace the advice on their symptoms.
+  const faults = causes(evidence.status).filter(({ services }) => services.includes(name));
+  const remedies = faults.map(({ advice }) => advice).filter(Boolean);
+  const steps = remedies.length ? remedies : verdict.advice;
+  const reasons = [...faults.flatMap((entry) => [causeText(entry), ...consequenceTexts(entry)]), ...otherReasons(evidence.status, hierarchy).map((reason) => verdictText("why", reason))];
   return element("service", name, name, TONES[tone], text, {
     children, wires: owner && !children.length ? [{ node: owner }] : [],
-    facts: [...verdict.why.map((reason) => [t("topo-reason"), verdictText("why", reason)]), ...verdict.advice.map((advice) => [t("todo"), verdictText("advice", advice)])],
-    actions: [...verdict.advice.filter((advice) => advice.command).map((advice) => ({ ...command(advice.command), node: advice.node })), command(sh`kage explain ${name}`), { type: "maintenance", of: hierarchy }],
+    facts: [...reasons.map((reason) => [t("topo-reason"), reason]), ...steps.map((advice) => [t("todo"), verdictText("advice", advice)])],
+    actions: [...steps.filter((advice) => advice.command).map((advice) => ({ ...command(advice.command), node: advice.node })), command(sh`kage explain ${name}`), { type: "maintenance", of: hierarchy }],
   });
 }
 

@@ -74,7 +74,7 @@ export const clock = (at, seconds = true) =>
   new Date(at * 1000).toLocaleTimeString(locale(), { hour: "2-digit", minute: "2-digit", second: seconds ? "2-digit" : undefined, hour12: false });
 export const day = (at) => new Date(at * 1000).toLocaleDateString(locale(), { day: "numeric", month: "short" });
 /** Format a time, with its date if it is more than a day before `now`. */
-export const moment = (at, now) => (now - at < 86400 ? clock(at) : `${day(at)} ${clock(at, false)}`);
+export const moment = (at, now, seconds = true) => (now - at < 86400 ? clock(at, seconds) : `${day(at)} ${clock(at, false)}`);
 
 /** Format a duration, with less precision the longer it is. */
 export function duration(ms) {

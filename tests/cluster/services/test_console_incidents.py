@@ -18,7 +18,7 @@ import pytest
 
 from tests.aws_server import Rule
 from tests.cluster import resync_kit
-from tests.cluster.cluster import LONG_DEAD_AFTER, RESOURCE, TIMEOUT_S, Cluster
+from tests.cluster.cluster import LONG_DEAD_AFTER, RESOURCE, TIMEOUT_S, Cluster, now_ms
 from tests.cluster.consoles import FIRST_PORT, listens, running_consoles
 from tests.console.browser_pages import CHECK_ALL, accessibility_violations, launch_browser, open_page
 from tests.machines.lab import HIERARCHY, NODES, VIRTUAL_ADDRESS
@@ -121,6 +121,34 @@ def test_first_screen_explains_path_down_arbiter_outage_and_node_loss(cluster: C
         page.locator(".zoom button").last.click()
         page.get_by_text(english("page.zoom-out")).wait_for()
         page.get_by_text(f"db-02 took over {HIERARCHY}").wait_for()
+
+
+def test_retry_on_a_standby_repairs_the_owner_and_maintenance_that_blocks_a_takeover_can_be_ended(
+    cluster: Cluster, browser: Any
+) -> None:
+    with overview(browser, cluster, "db-01") as page:
+        for node in NODES:
+            for action in ("restore", "recover"):
+                cluster.inject_fault(node, "cyde_5_0", action, "exit 1")
+        mark = now_ms()
+        cluster.kill_application("db-01", "cyde_5_0")
+        cluster.wait_for_event(mark, "db-02", "nowhere-to-go")
+        page.get_by_text(english("page.role-failed")).wait_for()
+        cluster.clear_faults()
+        term = cluster.hierarchy("db-02").term
+        page.get_by_role("button", name=english("page.again", tag="cyde_5_0")).first.click()
+        cluster.wait_in_service("db-02")
+        cluster.wait_eligible("db-01")
+        assert cluster.hierarchy("db-02").term == term
+
+        cluster.wait_settled("db-02")
+        cluster.kage("db-01", "maintenance", "on", "db-01")
+        cluster.power_off("db-02")
+        shared = ["no node takes over while db-01 is in maintenance", "kage maintenance off db-01"]
+        assert_incident(page, cluster, "db-01", "maintenance", shared=shared, more=[])
+        page.locator("#remedy").get_by_text(english("page.end-maintenance-of", name="db-01")).last.click()
+        page.locator("dialog").get_by_role("button", name=english("page.end-maintenance")).click()
+        cluster.wait_in_service("db-01")
 
 
 @pytest.mark.parametrize("cluster", [{**BALANCER_SETTINGS, **LONG_DEAD_AFTER}], indirect=True)
