@@ -98,14 +98,14 @@ def availability(
         change for node in runs for change in _state_changes(hierarchy, node, runs[node], resources=resources)
     ]
     pieces = _with_observations(_cluster_spans(changes), hierarchy, resources, runs)
-    pieces = _join_failures(list(pieces))
-    if may_run_unseen:
-        pieces = _doubt_last_outage(list(pieces))
     if _includes_first_start(hierarchy, runs):
         pieces = dropwhile(lambda span: span.kind != UP, pieces)
         before = "the hierarchy had not been in service yet"
     else:
         before = "no events are stored for this period"
+    pieces = _join_failures(list(pieces))
+    if may_run_unseen:
+        pieces = _doubt_last_outage(list(pieces))
     spans = list(_span_views(pieces, before, since, until))
     total_s = {kind: sum(span.length_s for span in spans if span.kind == kind) for kind in _KINDS}
     known_s = sum(total_s[kind] for kind in (UP, FAILURE, PLANNED))

@@ -388,3 +388,14 @@ def test_drain_counts_as_in_service(end: str, category: str) -> None:
         make_event(B, 132, "in-service"),
     )
     assert (spans(view)[1:], view.spans[1].why) == ([(130, 2, category)], end)
+
+
+def test_failure_right_after_the_first_start_is_an_outage() -> None:
+    view = compute_availability(
+        agent_started(A, 0),
+        agent_started(B, 0),
+        make_event(A, 10, "in-service"),
+        make_event(A, 10.5, "resource-failed", tag="web"),
+        make_event(A, 13, "resource-recovered", tag="web"),
+    )
+    assert spans(view) == [(0, 10, "unknown"), (10.5, 2.5, "failure")]
