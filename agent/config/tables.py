@@ -612,7 +612,7 @@ class ResourceTable:
         Meta(
             description="The tags of the resources in the same hierarchy that must be in service before "
             "this resource starts, and that it cannot run without. Storage starts before the applications "
-            "[by default](recovery.md#start-order).",
+            "by default.",
             extra={"safe": True},
         ),
     ] = Resource.depends_on

@@ -41,7 +41,7 @@ from agent.core.text.phrases import Phrase, Text, message
 from agent.reconfig import protocol
 from agent.reconfig.arbiter_migration import ArbiterMigration
 from agent.reconfig.consequences.impact import stop_timeout_s
-from agent.reconfig.deletions import start_successors
+from agent.reconfig.deletions import describe_inherited_stops
 from agent.reconfig.drift import ActiveVersion, DriftDetector, HierarchyConflicts, describe_drift
 from agent.reconfig.history import Version
 from agent.reconfig.participant import (
@@ -208,10 +208,11 @@ class ConfigCoordinator:
         wait_s = COMMIT_TIMEOUT_S
         if timeout_s is not None:
             wait_s = min(wait_s, max(started_s + timeout_s - self._context.clock.monotonic(), 0.0))
-        before, versions = self._context.config, self.versions.all()
+        before = self._context.config.cluster
         await asyncio.wait({prepared.task}, timeout=wait_s)
-        await start_successors(self._context, before, versions, user)
-        return self._result_of(prepared)
+        result = self._result_of(prepared)
+        stops = describe_inherited_stops(before, self._context.config.cluster, self._context.cluster)
+        return replace(result, warnings=(*result.warnings, *stops))
 
     async def progress(self, change: str = "") -> ChangeResult | None:
         """Return the current result of the change with this id, by default of the cluster's latest one.

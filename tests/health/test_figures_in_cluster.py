@@ -84,23 +84,24 @@ def test_frozen_process_is_not_healthy_after_a_recovery_reports_success(
     simulate(scenario)
 
 
-@pytest.mark.parametrize(("tag", "is_new"), [("cart", True), ("till", False)])
-def test_hierarchy_with_a_deleted_name_inherits_no_outage_and_starts_if_it_is_new(
-    tag: str, is_new: bool
-) -> None:
-    async def apply(cluster: VirtualCluster, text: str) -> None:
+def test_hierarchy_with_a_deleted_name_inherits_no_outage_and_names_the_stop() -> None:
+    async def apply(cluster: VirtualCluster, text: str) -> str:
         await asyncio.to_thread(Path("new.toml").write_text, text)
         result = await cluster["b"].kage("config", "apply", "new.toml")
         assert result.code == 0, result
+        return " ".join((result.stdout + result.stderr).split())
 
     async def scenario(cluster: VirtualCluster) -> None:
         await cluster.start(PAIR + OTHER + resource_toml("shop", "till"))
         assert (await cluster["b"].kage("stop", "shop")).code == 0
         await apply(cluster, PAIR)
         await asyncio.sleep(5)
-        await apply(cluster, PAIR + OTHER + resource_toml("shop", tag))
+        text = PAIR + OTHER + resource_toml("shop", "cart")
+        assert "kage start shop --hierarchy" in await apply(cluster, text)
+        assert "kage start" not in await apply(cluster, f'{text}check_interval = "7s"\n')
         await asyncio.sleep(3)
-        assert bool(cluster.hosts_running(tag)) is is_new
+        assert not cluster.hosts_running("cart")
         assert [span["kind"] for span in await list_spans(cluster, "shop")][-2:] == ["planned", "unknown"]
+        assert (await cluster["b"].kage("start", "shop", "--hierarchy")).code == 0
 
     simulate(scenario)
