@@ -104,9 +104,11 @@ def _last_heartbeat_time(peer: PeerState) -> float | None:
     return time.time() - ago_ms / 1_000
 
 
-def _service_view(agent: ReportSource, node: NodeId, hierarchy: HierarchyId) -> ServiceView | None:
+def _service_view(
+    agent: ReportSource, node: Node, name: NodeId, hierarchy: HierarchyId
+) -> ServiceView | None:
     """Return when a node last served. If it fell silent while serving, that is its last heartbeat."""
-    view, peer = agent.readiness.known.service_of(node, hierarchy), agent.node.state.peers.get(node)
+    view, peer = agent.readiness.known.service_of(name, hierarchy), node.state.peers.get(name)
     if view is None or peer is None or not view.was_serving or not (heard := _last_heartbeat_time(peer)):
         return view
     return replace(view, served_time=heard, was_serving=False)
@@ -210,7 +212,7 @@ def _hierarchy_on(
         readiness=readiness.value if readiness else "",
         shortfalls=[problem.text for problem in problems],
         shortfall_phrases=[problem.phrase for problem in problems],
-        service=None if is_owner else _service_view(agent, name, spec.name),
+        service=None if is_owner else _service_view(agent, node, name, spec.name),
         awaits_check=report is not None and _awaits_check(agent.config, spec, name, report),
         lacks_quorum=takeover_quorum_problem(node, spec.name, name, at, unwritable=unwritable)
         if report
