@@ -47,7 +47,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Disable the garbage collector during test collection, where it took a fifth of the time.
+    """Disable the garbage collector during test collection, where it takes a fifth of the time.
 
     The modules and test items that collection creates stay alive anyway.
     """

@@ -70,7 +70,7 @@ class Fingerprints(msgspec.Struct, frozen=True):
     """The document, stored next to the arbiter's votes, with the fingerprints of the clusters that use one
     name.
 
-    Agents of the first release write no fingerprint and leave existing ones in place.
+    A document that the first release has stored has no fingerprint.
     """
 
     kagemusha: str = "written by kage check"

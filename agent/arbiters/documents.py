@@ -2,12 +2,12 @@
 
     {"kagemusha": 1, "record": {"register": {…}, "voted_for": "db-01", "term": 7, "nonce": "…"}}
 
-A later release may add fields with defaults without changing the number, because earlier releases ignore
-unknown fields. Any other change needs a new number, which earlier releases reject. Format 2 is used in two
+A reader ignores unknown fields, so a field with a default can be added without changing the number. Any other
+change needs a new number, because a reader rejects a format that it does not know. Format 2 is used in two
 cases:
-- The vote is held for longer than a peer's grant. An earlier release would ignore the duration and take the
+- The vote is held for longer than a peer's grant. A reader of format 1 would ignore the duration and take the
   vote over too early.
-- The voter list has changed. An earlier release would not notice that its node is no longer a voter.
+- The voter list has changed. A reader of format 1 would not notice that its node is no longer a voter.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class _Document(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def encode(record: Record, cluster_id: str = "") -> bytes:
-    """Encode an arbiter record as JSON, in the oldest format that earlier releases can use safely."""
+    """Encode an arbiter record as JSON, in the lowest format that can express it safely."""
     fits_base_format = not record.long and record.voter_list.number == 0
     return msgspec.json.encode(
         _Document(BASE_FORMAT if fits_base_format else EXTENDED_FORMAT, record, cluster_id)

@@ -60,8 +60,8 @@ REASONS: Mapping[KeepReason, str] = {
     "other-mirrors": OTHER_MIRRORS,
     "expired": "expired, but not deleted yet",
 }
-# The milliseconds of the time in `TESTED` give the kind of the test. Release 0.5.0 reads any other addition
-# to the value as a failure, and a role may write no other key on the backups of another cluster.
+# The milliseconds of the time in `TESTED` give the kind of the test, because a role may write no other key
+# on the backups of another cluster.
 KIND_MILLISECONDS: Mapping[VerdictKind, int] = {"mount": 1, "command": 2, "schedule": 3}
 EARLIER_PASS_FACTOR = 10  # After a failure, the tens give the kind of the test that the backup had passed.
 TEST_WINDOW_S = 8 * 3_600.0  # A scheduled test begins with the newest backup, and ends within seven hours.

@@ -165,7 +165,7 @@ class Ec2Snapshots:
     async def find_preserved(self, snapshots: Sequence[str]) -> dict[str, KeepReason]:
         """Return those snapshots that a lock or an AMI protects, as far as EC2 reveals them.
 
-        A role of release 0.5.0 may make neither call. EC2 still refuses to delete such a snapshot.
+        The nodes' role may be denied both calls. EC2 still refuses to delete such a snapshot.
         """
         found = dict[str, KeepReason]()
         with suppress(AwsError):

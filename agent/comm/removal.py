@@ -1,7 +1,7 @@
 """Removal notices, which inform a returning host that its node was removed or given to another host.
 
 A node answers a heartbeat from a former host with a notice, which it sends to the heartbeat's source address.
-A notice is encrypted like a heartbeat. Its body is a map, so an older agent drops it as an invalid heartbeat.
+A notice is encrypted like a heartbeat. Its body is a map, so it cannot be decoded as a heartbeat.
 
 Invariants:
 - Only an authentic heartbeat is answered, at most once per heartbeat interval, node and comm path.

@@ -1,8 +1,7 @@
 """Parser that turns `cluster.toml` into a validated model and reports all errors with file, line and key.
 
 The package exports `load` and `parse` lazily, because recovery kits import it only for `errors.BadParameter`.
-For backward compatibility, `load` is both a submodule and a callable: one release exported the function and
-another the module.
+`load` is both a submodule and a callable, because the public Python API has both.
 
 Start at `tables`, which declares the keys, and then read `load`.
 """

@@ -1,4 +1,4 @@
-"""Preferred spellings of TOML keys that earlier releases spell differently.
+"""Preferred spellings of the TOML keys that have two spellings.
 
 Both spellings are accepted. The parser converts a preferred spelling to the original one before it reads the
 document, because the fields of the model and the configuration digest are based on the original spelling.

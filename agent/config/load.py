@@ -140,9 +140,8 @@ def parse(text: str, source: Path, kits: Kits, borne: Collection[Borne] | None =
     """Validate the text of a configuration file and return its model. Raise ConfigError if it is invalid.
 
     `source` is the file name for error messages. `borne` lists the grandfathered violations: those that the
-    active configuration already had before the check for them was introduced. They become warnings in
-    `Config.notes` instead of errors. Pass None to grandfather all such violations, if `text` is itself the
-    active configuration.
+    active configuration already has. They become warnings in `Config.notes` instead of errors. Pass None to
+    grandfather all such violations, if `text` is itself the active configuration.
     """
     document, lines = _decode(text, source)
     oversize = _size_violations(document)  # Checked first, because reading too many resources would be slow.

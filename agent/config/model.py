@@ -135,7 +135,7 @@ class Config:
     digest: str
     text_digest: str  # Hash of the raw text, which names the version on which a change is based.
     # Hash of the order of those tables whose order has an effect. `digest` must not cover it, because agents
-    # of earlier releases compare that.
+    # of the previous release compare that.
     order: str = ""
     cluster: Cluster
     key_file: Path

@@ -1,6 +1,6 @@
 """Finds values that have the right type but cannot work, such as an unknown option of an NFS export.
 
-Earlier releases accept these values, so they cause notes instead of errors. A form refuses a new one.
+An existing file must keep loading, so these values cause notes instead of errors. A form refuses a new one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The former name of `agent.core.enums`, retained for recovery kits that import it."""
+"""An alias of `agent.core.enums`, which is part of the public Python API for recovery kits."""
 
 from __future__ import annotations
 

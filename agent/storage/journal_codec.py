@@ -29,7 +29,7 @@ from agent.core.state import Candidacy, NodeState
 from agent.decoding import convert, decode_json
 
 FORMAT = 2  # The line format. A header without the key `format` is in format 1.
-CHECKSUM_VERSION = 2  # Increment this when `_project` changes. Version 1 was a checksum of Python's `repr`.
+CHECKSUM_VERSION = 2  # Increment this when `_project` changes. A journal of version 1 hashes Python's `repr`.
 
 # These strings are stored. Keep them when a class is renamed.
 _CLASSES: dict[str, type[Any]] = {

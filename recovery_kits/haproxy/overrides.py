@@ -1,7 +1,7 @@
 """Persistent run-time overrides of a load balancer's configuration, such as an operator's drain of a backend.
 
 An operator's overrides form a last-writer-wins map that the nodes merge with each other. An override that has
-ended remains as a tombstone, which is an expired entry and is therefore also ignored by earlier releases.
+ended remains as a tombstone, which is an expired entry.
 
 Invariants:
 - An override is on disk before it is acknowledged, so no restart undoes it.

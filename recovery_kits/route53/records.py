@@ -5,8 +5,7 @@ claim is one change batch that updates the record, deletes the TXT record exactl
 a new TXT record with the next serial number. Route 53 applies a batch atomically and rejects a deletion that
 does not match exactly, so a batch that is based on a stale read fails whenever it arrives.
 
-The parser ignores any fields that a later release adds after the serial number. The first release treats a
-TXT record with such fields as belonging to another owner.
+The parser ignores any fields that a later release adds after the serial number.
 """
 
 from __future__ import annotations

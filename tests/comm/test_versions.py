@@ -31,7 +31,7 @@ from tests.support.waiting import until
 KEY = bytes(range(KEY_BYTES))
 FIRST_WIRE = WIRE_VERSIONS
 SECOND_WIRE = {**WIRE_VERSIONS, 2: b"kagemusha 2"}
-THIRD_WIRE = {2: b"kagemusha 2", 3: b"kagemusha 3"}  # This release no longer accepts wire version 1.
+THIRD_WIRE = {2: b"kagemusha 2", 3: b"kagemusha 3"}  # Such an agent does not accept wire version 1.
 
 
 @pytest.mark.parametrize("first", [A, B])

@@ -196,7 +196,7 @@ def test_output_is_still_read_after_script_truncates_it(run: Runner, tmp_path: P
 
 @pytest.mark.slow
 def test_command_succeeds_when_run_directory_is_full(tmp_path: Path) -> None:
-    """Regression test: a healthy check could not write its output, exited with 1, and caused a failover."""
+    """A healthy check that could not write its output would exit with 1, and cause a failover."""
     require(MOUNTS)
     body = """
 import asyncio, sys

@@ -19,7 +19,7 @@ from tests.released.recorders.messages import message_ids
 HERE = Path(__file__).parent
 # A mirror that a release created stays unencrypted. A new mirror is encrypted.
 TLS_DEFAULT_CHANGE = ".tls: False became None"
-# An existing mirror keeps its bitmap. The default of 64 KiB failed on most disks from 2 GiB up.
+# An existing mirror keeps its bitmap, and a new one gets a chunk size that suits its disk.
 CHUNK_DEFAULT_CHANGE = ".bitmap_chunk_kib: 64 became None"
 # The key `defaults` is accepted and has no effect, so the model does not list the hierarchies that set it.
 DEFAULTS_KEY_CHANGE = "cluster.toml: hierarchy.* HierarchyTable: defaults: default: '0.5' became None"
@@ -84,7 +84,7 @@ def test_released_configuration_files_keep_meaning_and_digest(commit: str, name:
     then.pop("new_syntax", None)  # It lists what was new at the time of the release.
     for hierarchy in then["cluster"]["hierarchies"]:
         for resource in hierarchy["resources"]:
-            if resource["kit"] == "generic":  # Periodic probes of scripts did harm, and are now opt-in.
+            if resource["kit"] == "generic":  # Periodic probes of scripts are opt-in.
                 resource["probe_interval_ms"] = 0
     assert [
         each

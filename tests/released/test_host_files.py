@@ -14,7 +14,7 @@ from tests.released.checkout import RELEASED, recorded
 from tests.released.recorders.host_files import JOB, MOUNT, UNIT, guard_directories
 
 
-@pytest.fixture(params=RELEASED[3:])  # 0.4.0 introduced both.
+@pytest.fixture(params=RELEASED[3:])  # Only these releases have stored such files.
 def root(request, tmp_path: Path) -> Path:
     for name, content in recorded(request.param, "host_files.json").items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)

@@ -17,7 +17,7 @@ from tests.released.checkout import FIRST_RELEASE, RELEASED, release_environment
 from tests.released.plain import missing
 
 HERE = Path(__file__).parent
-FORMER_CHECKSUMS = RELEASED[:2]  # 0.3.0 changed how the checksum of a decision is computed.
+FORMER_CHECKSUMS = RELEASED[:2]  # The journals of 0.1.0 and 0.2.0 have another checksum of a decision.
 
 
 @pytest.mark.parametrize("commit", RELEASED)

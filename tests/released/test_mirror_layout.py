@@ -6,7 +6,7 @@ from tests.released.checkout import RELEASED, recorded
 from tests.released.recorders.mirror_layout import describe_layout
 
 
-@pytest.mark.parametrize("commit", RELEASED[4:])  # 0.5.0 introduced them.
+@pytest.mark.parametrize("commit", RELEASED[4:])  # Only these releases have recorded a layout.
 def test_recorded_names_and_positions_are_unchanged(commit):
     released = recorded(commit, "mirror_layout.json")
     current = describe_layout()

@@ -198,7 +198,7 @@ async def main():
     unsent = Unsent(folder / "dir1.owed.json", folder / "run", print)
     await settings.load(print)
     await unsent.load(UUID(sys.argv[2]))
-    current = settings.now if hasattr(settings, "now") else settings.current  # 0.3.0 renamed it.
+    current = settings.now if hasattr(settings, "now") else settings.current  # Each release's name.
     print(current.paused, current.resync_limit, end=" ")
     print(unsent.undrained, "db-02" in unsent, "db-03" in unsent)
 

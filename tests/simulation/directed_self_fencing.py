@@ -73,7 +73,7 @@ def one_hierarchy_gets_no_lease(*, consent_saved: bool) -> Scenario:
 def agent_hangs_with_one_lease_missing() -> Scenario:
     """Freeze an owner that has a lease for only one of two unattended hierarchies.
 
-    As in an older release, the previous agent did not save the list of unattended hierarchies.
+    The previous agent has not saved the list of unattended hierarchies.
     """
     scene = one_hierarchy_gets_no_lease(consent_saved=False)
     if scene.in_service(SERVICE) != [OWNER]:

@@ -1,4 +1,4 @@
-"""Regression tests for commands and releases that take effect late, after the situation has changed."""
+"""Tests of commands and releases that take effect late, after the situation has changed."""
 
 from __future__ import annotations
 
@@ -23,9 +23,7 @@ def roles(world: World) -> tuple[NodeId, NodeId]:
 
 
 def test_pending_in_service_command_does_not_take_unattended_hierarchy() -> None:
-    """Seeds 341,149 and 459,196: the partitioned standby learns only from the arbiter that the agent
-    stopped.
-    """
+    """The partitioned standby learns only from the arbiter that the agent has stopped."""
     world = healthy_world(SEED)
     name, grant_ms, (owner, other) = world.cluster.hierarchies[0].name, world.grant_ms, roles(world)
     world.network.cuts.update(world.network.links)
@@ -39,9 +37,7 @@ def test_pending_in_service_command_does_not_take_unattended_hierarchy() -> None
 
 
 def test_owner_keeps_hierarchy_after_unpersisted_release_and_new_grants() -> None:
-    """Seed 482,538: the target of a release had no majority, and would have started once the partition
-    healed.
-    """
+    """The target of a release has no majority, and must not start once the partition heals."""
     world = healthy_world(SEED)
     name, grant_ms, (owner, other) = world.cluster.hierarchies[0].name, world.grant_ms, roles(world)
     machine = world.machines[owner]
@@ -63,7 +59,7 @@ def test_owner_keeps_hierarchy_after_unpersisted_release_and_new_grants() -> Non
 
 @pytest.mark.parametrize("heard", [False, True], ids=["parted", "heard"])
 def test_agent_stopped_after_losing_authority_finishes_removing_resources(heard: bool) -> None:
-    """Seed 691,448: a stopping agent made no more decisions, so the guardian reset the host.
+    """A stopping agent must keep making decisions, or the guardian resets the host.
 
     The agent must also send no goodbye, because peers wait for a node that has left cleanly.
     """
@@ -87,9 +83,7 @@ def test_agent_stopped_after_losing_authority_finishes_removing_resources(heard:
 
 
 def test_simulated_operator_restarts_resource_whose_stop_arrives_late() -> None:
-    """Seed 20,000,278: the simulated operator checked only once, while the stop command was still in
-    flight.
-    """
+    """The simulated operator must check again, because the stop command may still be in flight."""
     chosen = options.generate(20_000_278, scale=100)
     add, stop = "375019 change n3 n2 0.0923", "939718 change n1 n3 0.0980"
     world = run.simulate(chosen, [faults.parse(add), faults.parse(stop)])

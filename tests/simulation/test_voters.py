@@ -113,9 +113,7 @@ def test_wrong_replaced_list_is_rejected_with_correction() -> None:
 
 
 def test_new_host_votes_soon_after_arbiter_has_new_voter_list() -> None:
-    """The new host used to reread the arbiter's record only after 30 s, and no takeover was possible until
-    then.
-    """
+    """No takeover is possible until the new host has read the arbiter's record again."""
     scene = MembershipScenario(WITH_ARBITER)
     scene.power_off(CANDIDATE)
     after = scene.replace_host(CANDIDATE, "1")
@@ -229,9 +227,9 @@ def test_newer_voter_list_at_arbiter_alarms_only_replaced_host() -> None:
 
 
 def test_membership_change_waits_until_state_is_persisted() -> None:
-    """Seeds 1,000,444 and 1,000,896: a new owner restarted before its ownership was on disk.
+    """A new owner must not restart before its ownership is on disk.
 
-    It then knew only of the previous owner, which was permanently gone, and waited for that owner forever.
+    It would know only of the previous owner, which is permanently gone, and wait for that owner forever.
     """
     scene = MembershipScenario(WITH_ARBITER)
     scene.machines[CANDIDATE].persist_ms = slow_ms = GRANT_MS // 10

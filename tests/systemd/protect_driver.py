@@ -97,7 +97,7 @@ if __name__ == "__main__":
         patch.object(
             Inventory, "_is_on_mirror", lambda _, tag: tag.endswith(("-mirror", "-filesystem"))
         ).start()
-        home = programs if hasattr(programs, "kage_command") else system  # It moved after 0.6.0.
+        home = programs if hasattr(programs, "kage_command") else system  # Releases differ in this.
         patch.object(home, "kage_command", lambda: [sys.executable, __file__, repetition_fault]).start()
         patch.object(system, "run", with_fault(system.run, messages.HostError, fault)).start()
         patch.object(base, "change_host", with_fault(base.change_host, RejectedError, fault)).start()

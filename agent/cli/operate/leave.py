@@ -76,8 +76,8 @@ def leave(options: Namespace) -> int:
 def _is_stop_command() -> bool:
     """Return whether systemd runs this command to stop a unit, which is when it sets SERVICE_RESULT.
 
-    The shutdown units of earlier releases, and copies of them, pass no `--force`. Their host shuts down
-    whatever this command does, so a refusal would only skip the handover.
+    An operator's own shutdown unit may pass no `--force`. Its host shuts down whatever this command does, so
+    a refusal would only skip the handover.
     """
     return "SERVICE_RESULT" in os.environ
 

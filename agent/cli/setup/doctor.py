@@ -74,7 +74,7 @@ def show_doctor(options: Namespace, extend: Callable[[Config, DoctorReport], Non
     else:
         sys.stdout.write(_format_report(report))
     passing = {DoctorOutcome.OK.value, DoctorOutcome.WARNING.value}
-    # An unusual rule cannot be accepted, and must not fail a host that has passed in an earlier release.
+    # The operator has no way to accept an unusual rule, so such a rule must not fail the host.
     doubt = FIREWALL, DoctorOutcome.UNKNOWN.value
     rows = [row for row in report.rows if (row.check, row.outcome) != doubt]
     return exits.OK if all(row.outcome in passing for row in rows) else exits.REFUSED

@@ -1,6 +1,6 @@
 """Finds settings of resources that contradict each other or the comm paths, and therefore cannot work.
 
-Earlier releases accept these files, so the settings cause notes instead of errors.
+An existing file must keep loading, so these settings cause notes instead of errors.
 
 Invariant: a note never contains the value of a text parameter that is not declared safe.
 """

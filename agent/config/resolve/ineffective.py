@@ -1,6 +1,6 @@
 """Finds load balancer settings that are valid but have no effect in combination with the others.
 
-Earlier releases accept these files, so the settings cause warnings instead of errors.
+An existing file must keep loading, so these settings cause warnings instead of errors.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Finds conditions of rules and request classes that no request can meet.
 
-Earlier releases accept these values, so they cause warnings instead of errors.
+An existing file must keep loading, so these values cause warnings instead of errors.
 """
 
 from __future__ import annotations

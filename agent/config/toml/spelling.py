@@ -40,7 +40,7 @@ class TextRule(NamedTuple):
     """The treatment of a key whose TOML type admits values that cannot work.
 
     A form writes `normalize(text)`, and refuses a new value for which `check` raises InvalidValueError. Such
-    a value in a file causes only a note, because earlier releases accept it.
+    a value in a file causes only a note, because an existing file must keep loading.
     """
 
     normalize: Callable[[str], str]

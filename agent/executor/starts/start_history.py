@@ -1,7 +1,7 @@
 """Finds how long a resource has recently needed to start, on any node.
 
-The event log is the source, because it is persistent, every node has a replica of its peers' logs, and
-earlier releases record the durations too. A lost log only means that the default start timeouts apply.
+The event log is the source, because it is persistent, and every node has a replica of its peers' logs.
+A lost log only means that the default start timeouts apply.
 """
 
 from __future__ import annotations

@@ -115,7 +115,7 @@ class StoppedBody(msgspec.Struct):
 def _stop_options(body: bytes) -> StoppedBody:
     """Return the options in an out-of-service request body.
 
-    An invalid body counts as empty rather than as an error, because the first release ignored the body.
+    An invalid body counts as empty rather than as an error, because a caller of this route may send any body.
     """
     try:
         return decode_json(body, type=StoppedBody)

@@ -43,7 +43,7 @@ def check_directives(pool: PoolTable) -> Iterator[str]:
 def check_findings(pool: Pool) -> Iterator[Finding]:
     """Report the values that HAProxy accepts, but with which no backend can pass its health check.
 
-    These are not errors of the configuration file, because earlier releases load it.
+    These are not errors of the configuration file, because an existing file must keep loading.
     """
     settings = pool.settings
     if settings.checks_by != "http":

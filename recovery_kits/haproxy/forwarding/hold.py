@@ -1,7 +1,7 @@
 """Keeps a forwarding table's connections alive between `nft flush ruleset` and the table's repair.
 
 A flush spares a table that a netlink socket owns. The forwarding table cannot be that table: only its owner
-could change it, and `add table`, with which earlier releases begin every change, fails for a persistent one.
+could change it, and `add table`, with which the table's deletion begins, fails for a persistent one.
 The agent therefore owns a second, constant table. While the forwarding table is missing, it keeps the NAT
 hooks registered, and drops the packets that this node's own stack would answer with a reset.
 

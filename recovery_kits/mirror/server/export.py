@@ -60,7 +60,7 @@ class Export:
     def to_json(self) -> str:
         """Serialize the export as JSON for the server's command line.
 
-        An empty `note` is omitted, so that the first release, which lacks that field, can parse the text.
+        An empty `note` is omitted, so that the text also identifies a running server of the first release.
         """
         fields = asdict(self)
         if not self.note:

@@ -1,4 +1,4 @@
-# Resource addresses in states that were written before the variables `iam_instance_profile` and `data_volume` were added.
+# Resource addresses in Terraform states that an earlier release has stored.
 
 moved {
   from = aws_iam_role.this

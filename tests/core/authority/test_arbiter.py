@@ -250,7 +250,7 @@ def test_late_peer_vote_does_not_delay_later_takeover() -> None:
 
 
 def test_extended_lease_is_reset_after_switchover_during_arbiter_outage(world: World) -> None:
-    """Otherwise the record would stay extended forever, in a format that the first release cannot read."""
+    """Otherwise the record would stay extended forever."""
     world.power_off(B)
     world.run(20 * world.grant_ms)
     world.arbiter.away = True

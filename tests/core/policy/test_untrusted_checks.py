@@ -96,7 +96,7 @@ def test_suspicion_causes_no_remove_or_delay_in_takeover(is_planned: bool) -> No
 
 
 def test_owner_that_waits_for_every_reported_stray_is_released(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(strays, "_has_rival", lambda _, report: bool(report.strays))  # As in release 0.3.0.
+    monkeypatch.setattr(strays, "_has_rival", lambda _, report: bool(report.strays))
     world = with_shared_object(INCLUDED)
     for tag in (FS, CYDE):
         world.break_resource(A, tag, killed=True)

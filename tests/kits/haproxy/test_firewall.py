@@ -197,7 +197,7 @@ def test_table_of_killed_agent_is_replaced_and_deleted(hosts: Hosts) -> None:
 
     for _ in range(2):
         hosts.node.run_action(run_until_killed)
-    # Release 0.4.0 begins each change with this command, which fails for a persistent table.
+    # A deletion begins with this command, which fails for a persistent table.
     hosts.node.sh("nft add table ip kagemusha-test-res")
     hosts.node.run_action(lambda: delete_table(hosts.tools, "test"))
     assert hosts.node.sh("nft list tables") == ""

@@ -71,7 +71,7 @@ def test_silent_gateway_keeps_connections_while_it_reports_traffic(
     monkeypatch: pytest.MonkeyPatch, idle_s: float | None, age_s: float, expected: str
 ) -> None:
     monkeypatch.setattr("recovery_kits.haproxy.gateways.roster.SILENCE_S", 300)
-    status = GatewayStatus() if idle_s is None else GatewayStatus(idle_s=idle_s)  # 0.4.0 omits the field.
+    status = GatewayStatus() if idle_s is None else GatewayStatus(idle_s=idle_s)  # The field is optional.
     (reports := PeerReports()).add("b", status, age_s)
     evidence = Evidence(facts=USUAL, statuses={"a": GOOD}, silent_s={"b": 900}, idle_s=reports.idle_s())
     assert build_roster("ab", "a", evidence)["b"].state == expected

@@ -1,7 +1,7 @@
 """Decides whether the expiring maintenance of a hierarchy ends or is renewed.
 
 One node decides: the live owner, or else the first live node. It renews shortly before the end, because an
-agent of release 0.7.0 or earlier ends maintenance by its timer alone.
+agent of release 0.7.0 ends maintenance by its timer alone.
 
 A renewal keeps the record's number, and appends its stage to the field `by`, which every release stores and
 uses to order records with one number. The order is therefore: the operator's record, its renewals, its end by
