@@ -29,8 +29,8 @@ from recovery_kits.sdk.output import read_output
 
 NFSD = "/proc/fs/nfsd"
 KILL_TIMEOUT_S = 5.0  # How long a killed daemon may take to exit.
-# For locks to survive a failover, NFS 3 would also need rpcbind, statd and lockd's state. In lab tests, an
-# NFS 4.0 client lost its lock in the second of two failovers.
+# For locks to survive a failover, NFS 3 would also need rpcbind, statd and lockd's state. An NFS 4.0
+# client can lose its lock in the second of two failovers.
 NO_NFS3_OPTIONS = ("--no-nfs-version", "3")
 MIN_NFS41_OPTIONS = (*NO_NFS3_OPTIONS, "--no-nfs-version", "4.0")  # NFS 4.1 and later
 # With NFS 2 or 3 enabled, rpc.mountd would listen on the network and need rpcbind.

@@ -1,7 +1,7 @@
 """Generation of explicit dataclass methods for the copy of the sources that mypyc compiles.
 
 `dataclass` creates `__init__`, `__eq__` and `__hash__` at run time, so mypyc cannot compile them, and they
-took a third of a simulation's time. The generated classes are not frozen. This is safe because the tests of
+take a third of a simulation's time. The generated classes are not frozen. This is safe because the tests of
 the interpreted core show that no code modifies a frozen instance.
 """
 
