@@ -15,7 +15,7 @@ import pytest
 
 from agent.cli.parser import build_parser
 from agent.config.load import parse
-from agent.guided.conventions import NewCluster, render_config
+from agent.guided.conventions import NewCluster, render_config, route_parameters
 from recovery_kits.registry import kits
 from tests.docs.reference import FOLDER, PAGES
 from tests.docs.site import ROOT, pages
@@ -115,11 +115,35 @@ def test_systemd_accepts_every_documented_timer_and_its_service(tmp_path) -> Non
     assert (result.returncode, str(tmp_path) in result.stderr) == (0, False), result.stderr
 
 
-def test_example_for_keepalived_users_is_a_valid_hierarchy() -> None:
-    (example,) = (text for page, text in code_blocks("toml") if page.endswith("migrate-from-keepalived.md"))
+def toml_blocks(page: str) -> list[str]:
+    return [text for name, text in code_blocks("toml") if name == page]
+
+
+def start_order(cluster: NewCluster, hierarchy: str) -> str:
+    """Add a hierarchy to the file of `kage init`, and return its stages as `kage check` prints them."""
+    config = parse(render_config(cluster) + hierarchy, Path("cluster.toml"), kits())
+    (spec,) = config.cluster.hierarchies
+    return " -> ".join(map(", ".join, spec.stages))
+
+
+@pytest.mark.parametrize("page", ["README.md", "README.ja.md"])
+def test_readme_hierarchy_fits_the_quick_start_cluster(page: str) -> None:
+    (example,) = toml_blocks(page)
+    vip = ip_address("10.1.0.10")
+    nodes = {"db-01": ip_address("10.0.3.4"), "db-02": ip_address("10.0.6.4")}
+    assert start_order(NewCluster(name="shop", nodes=nodes, vip=vip), example) == "server -> address -> route"
+    route = tomllib.loads(example)["hierarchy"]["app"]["resource"]["route"]
+    assert route.items() >= route_parameters("shop", vip).items()  # `kage aws setup` authorizes only these.
+
+
+def test_examples_for_keepalived_users_start_a_service_after_its_address() -> None:
+    page = "docs/how-to/migrate-from-keepalived.md"
+    tracked, service = toml_blocks(page)
     nodes = {"web-01": ip_address("192.168.1.11"), "web-02": ip_address("192.168.1.12")}
     cluster = NewCluster(
         name="web", nodes=nodes, witnesses={"third": ip_address("192.168.1.13")}, on_aws=False
     )
-    config = parse(render_config(cluster) + example, Path("cluster.toml"), kits())
-    assert set(config.resources) == {"address", "nginx"}
+    assert start_order(cluster, tracked) == "address, nginx"  # A `track` resource starts nothing.
+    managed = tracked.partition(service.splitlines()[0])[0] + service
+    assert start_order(cluster, managed) == "address -> nginx"
+    assert (page, "start order of web: address -> nginx\n") in code_blocks("text")
