@@ -126,6 +126,7 @@ nav:
       - Moves and restarts: docs/reference/moves.md
       - Recovery rules: docs/reference/recovery.md
       - Readiness checks: docs/reference/readiness.md
+      - Compared settings: docs/reference/compared-settings.md
       - Findings of the readiness check: docs/reference/readiness-checks.md
       - Data that would stay behind: docs/reference/left-behind.md
       - Health checks and client probes: docs/reference/health-checks.md
