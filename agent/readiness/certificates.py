@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from operator import attrgetter
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from agent.config.model import Config
 from agent.core.effects import Kind
@@ -20,8 +22,12 @@ from agent.readiness.comparison.usage import RENEWED_LINKS
 from agent.runtime.context import ServiceContext
 from agent.system.blocking import DiskRunner
 
+if TYPE_CHECKING:
+    from cryptography.x509 import Certificate
+
 INTERVAL_S, RECHECK_S = 600.0, 60.0  # The shorter interval applies while a certificate is reported.
 DISK_TIMEOUT_S = 60.0
+_EXPIRY = attrgetter("not_valid_after_utc")
 
 
 class CertificateMonitor:
@@ -92,14 +98,37 @@ def _candidates(
 
 
 def _imminent_expiry(path: Path) -> datetime | None:
-    """Return the expiry of the first certificate in a file if its renewal is overdue. This blocks."""
+    """Return the expiry of the first certificate in a file, or of its issuer, if a renewal is overdue.
+
+    This blocks.
+    """
     try:
         leaf, *others = read_certificates(path) if path.is_file() else []
     except (OSError, ValueError):  # The file is unreadable, or has no certificate.
         return None
     if others and all(root.issuer == root.subject for root in (leaf, *others)):
         return None  # A bundle of trusted roots stays useful when one of them expires.
-    expiry = leaf.not_valid_after_utc
+    first = min(leaf, _find_intermediate(leaf, others) or leaf, key=_EXPIRY)
+    expiry = first.not_valid_after_utc
     # An ACME client renews a short-lived certificate when a third of its lifetime remains.
-    margin = min(timedelta(days=CERTIFICATE_WARNING_DAYS), (expiry - leaf.not_valid_before_utc) / 4)
+    margin = min(timedelta(days=CERTIFICATE_WARNING_DAYS), (expiry - first.not_valid_before_utc) / 4)
     return expiry if expiry - datetime.now(UTC) < margin else None
+
+
+def _find_intermediate(leaf: Certificate, others: Sequence[Certificate]) -> Certificate | None:
+    """Return the longest-lived intermediate that has issued a server's certificate, if the file has one.
+
+    Every path to a root leads through that issuer. A client may bypass the issuer of an authority.
+    """
+    from cryptography import x509  # noqa: PLC0415 (few clusters compare certificates)
+
+    try:
+        constraints = (
+            item.value for item in leaf.extensions if isinstance(item.value, x509.BasicConstraints)
+        )
+        if any(constraint.ca for constraint in constraints):
+            return None
+        issuers = [other for other in others if other.subject == leaf.issuer != other.issuer]
+    except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+        return None  # The names and the extensions are parsed only on access.
+    return max(issuers, key=_EXPIRY, default=None)

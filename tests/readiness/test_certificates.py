@@ -21,12 +21,16 @@ from tests.support.services import make_conditions, make_config, make_context
 from tests.support.waiting import on_loop
 
 
-def pem(age_days: int, days_left: int) -> bytes:
-    key, name, now = Ed25519PrivateKey.generate(), x509.Name.from_rfc4514_string("CN=a"), datetime.now(UTC)
+def pem(age_days: int, days_left: int, subject: str = "a", issuer: str = "a") -> bytes:
+    key, now = Ed25519PrivateKey.generate(), datetime.now(UTC)
+    names = [x509.Name.from_rfc4514_string(f"CN={name}") for name in (issuer, subject)]
     period = now - timedelta(days=age_days), now + timedelta(days=days_left)
     builder = x509.CertificateBuilder(
-        name, name, key.public_key(), 1, *(time.replace(tzinfo=None) for time in period)
+        *names, key.public_key(), 1, *(time.replace(tzinfo=None) for time in period)
     )
+    if subject != issuer:
+        is_authority = subject != "shop"
+        builder = builder.add_extension(x509.BasicConstraints(is_authority, None), critical=True)
     return builder.sign(key, None).public_bytes(serialization.Encoding.PEM)
 
 
@@ -51,6 +55,44 @@ async def test_certificate_is_reported_from_its_last_days_until_it_is_renewed(
     assert [item.kind.lasting.health for item in conditions.active()] == ["healthy"] * is_reported
     path.write_bytes(pem(0, 90) + pem(900, -100))  # Clients do not need an expired cross-signed root.
     await watcher.check()
+    assert conditions.active() == []
+
+
+@pytest.mark.parametrize(
+    ("chain", "is_reported"),
+    [
+        pytest.param([(900, -1, "issuer", "root")], True, id="expired issuer"),
+        pytest.param([(900, 10, "issuer", "root")], True, id="expiring issuer"),
+        pytest.param([(900, 30, "issuer", "root")], False, id="valid issuer"),
+        pytest.param([(900, -1, "issuer", "root"), (5, 900, "issuer", "root")], False, id="renewed issuer"),
+        pytest.param([(5, 900, "issuer", "root"), (900, -1, "root", "old")], False, id="cross-signed root"),
+        pytest.param([(900, -1, "issuer", "issuer")], False, id="root that the clients have themselves"),
+    ],
+)
+@on_loop
+async def test_valid_certificate_is_reported_only_if_its_intermediate_expires(
+    tmp_path: Path, chain: list[tuple[int, int, str, str]], is_reported: bool
+) -> None:
+    path, conditions = tmp_path / "chain.pem", make_conditions()
+    path.write_bytes(pem(0, 365, "shop", "issuer") + b"".join(pem(*member) for member in chain))
+    config = make_config(console=SimpleNamespace(table=SimpleNamespace(certificate=str(path))))
+    await CertificateMonitor(
+        make_context("a", config, conditions=conditions), lambda _: Scope(), lambda _: ComparedList()
+    ).check()
+    until = f"{datetime.now(UTC) + timedelta(days=365):%Y-%m-%d}"
+    assert [until not in in_english(item.text) for item in conditions.active()] == [True] * is_reported
+
+
+@on_loop
+async def test_chain_without_a_server_certificate_may_have_an_expired_cross_signed_root(
+    tmp_path: Path,
+) -> None:
+    path, conditions = tmp_path / "chain.pem", make_conditions()
+    path.write_bytes(pem(5, 900, "issuer", "root") + pem(900, -1, "root", "old"))
+    config = make_config(console=SimpleNamespace(table=SimpleNamespace(certificate=str(path))))
+    await CertificateMonitor(
+        make_context("a", config, conditions=conditions), lambda _: Scope(), lambda _: ComparedList()
+    ).check()
     assert conditions.active() == []
 
 
