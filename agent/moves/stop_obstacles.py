@@ -4,12 +4,15 @@ Invariants:
 - Only a certain obstacle prevents a move. A search that fails or times out prevents nothing.
 - No earlier result is used, so a move is possible as soon as its obstacle is gone.
 - A failover and a host shutdown never wait for a search.
+- An obstacle contains no output of an application, because it is quoted in events.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import msgspec
@@ -18,6 +21,8 @@ from agent.comm.rpc import Method, PeerRpc, PeerUnavailableError, json_of
 from agent.core.enums import PeerStanding, Phase
 from agent.core.ids import HierarchyId, Tag
 from agent.core.node import Node
+from agent.executor.kit_output import separate_finding
+from agent.system.log import mark_output
 from agent.system.text import one_line
 from recovery_kits.contract import Finding, Kit
 from recovery_kits.linux.obstacles import SEARCH_TIMEOUT_S, FindsObstacles, StopScope
@@ -25,6 +30,8 @@ from recovery_kits.linux.obstacles import SEARCH_TIMEOUT_S, FindsObstacles, Stop
 MAX_OBSTACLES = 10
 MAX_CONCURRENT_SEARCHES = 4
 MAX_CONCURRENT_CALLS = 2  # `kage ready` asks about every hierarchy, and must leave room for other requests.
+
+_log = logging.getLogger(__name__)
 
 
 class Obstacle(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -114,13 +121,22 @@ class StopObstacles:
                     findings = await kit.stop_obstacles(StopScope(members, dependents))
             except (Exception, SystemExit) as error:  # noqa: BLE001 (a third-party kit may raise anything)
                 findings = [_inconclusive(error)]
-            return [self._obstacle(tag, finding) for finding in findings]
+            return [self._obstacle(tag, self._log_output(tag, finding, kits[tag])) for finding in findings]
 
         results = await asyncio.gather(
             *(search_resource(tag, kit) for tag in machines if isinstance(kit := kits[tag], FindsObstacles))
         )
         found = [obstacle for result in results for obstacle in result]
         return sorted(found, key=lambda obstacle: not obstacle.certain)[:MAX_OBSTACLES]
+
+    def _log_output(self, tag: Tag, finding: Finding, kit: Kit[Any]) -> Finding:
+        """Log the words of a kit that does not separate its output, and return the finding without them."""
+        separated = separate_finding(kit, finding)
+        if separated == finding:
+            return finding
+        output = one_line(self._redact(separated.output))
+        _log.info("%s", mark_output(f"The kit of {tag} reports an obstacle to its stop", output))
+        return replace(separated, remedy=f"read it with `kage logs` on {self._node.context.state.me}")
 
     def _obstacle(self, about: str, finding: Finding) -> Obstacle:
         # A path need not be valid UTF-8, and a process can put control characters in its name.

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from pathlib import Path
 
 import pytest
 
 from agent.api.reports import DrillWanted
+from agent.cli.show.withheld_output import withhold_output
 from agent.core.ids import NodeId
 from agent.core.messages import BringInService
 from agent.moves import move_targets, stop_obstacles
 from agent.moves.move_checks import MoveCause
 from agent.moves.planned_moves import PlannedMove, PlannedMoves
 from agent.plan.incidents import NodeLost
+from recovery_kits.contract import Finding
 from recovery_kits.generic import GenericKit
 from tests.moves.test_move_targets import move_to_b, runs
 from tests.support.in_process_agent import ME, NAME, PEER, notices_of_kind, write_config
@@ -74,6 +77,37 @@ async def test_hung_search_prevents_nothing(
         await until_b_stands_by(a)
         assert "timed out" in (await b.agent.moves.search_owner([NAME]))[0].problem
         assert await check_move(b.agent.moves, PEER) == ""
+
+
+@pytest.mark.parametrize("is_raised", [False, True])
+@on_loop
+async def test_words_of_own_kit_are_only_logged_as_output_unless_it_separates_them(
+    tmp_path: Path,
+    text: str,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    is_raised: bool,
+) -> None:
+    async def search(*_: object) -> list[Finding]:
+        if is_raised:
+            raise RuntimeError("password hunter2")
+        return [Finding("password hunter2", "remove hunter2")]
+
+    monkeypatch.setattr(GenericKit, "stop_obstacles", search)
+    monkeypatch.setattr(GenericKit, "__module__", "own_kit")
+    monkeypatch.setattr(GenericKit, "separates_output", False)
+    caplog.set_level(logging.INFO, stop_obstacles.__name__)
+    async with running_pair(tmp_path, text) as (a, b):
+        await until_b_stands_by(a)
+        found = await b.agent.moves.search_owner([NAME])
+        assert {obstacle.certain for obstacle in found} == {not is_raised}
+        assert "hunter2" not in repr(found)
+        assert f"`kage logs` on {ME}" in found[0].remedy
+        logged = [line for line in caplog.messages if "hunter2" in line]
+        assert logged
+        assert "hunter2" not in withhold_output("log.txt", "\n".join(logged))
+        monkeypatch.setattr(GenericKit, "separates_output", True)
+        assert "hunter2" in (await b.agent.moves.search_owner([NAME]))[0].problem
 
 
 @on_loop
