@@ -21,15 +21,19 @@ from agent.api.reports import AnswerReport
 from agent.aws.metadata import ENDPOINT_VARIABLE
 from agent.cli.main import main
 from agent.cli.setup.aws_commands import describe_new_host_step
+from agent.config.additions import find_additions
 from agent.config.edit import with_node
 from agent.config.load import load, parse
 from agent.config.model import Address
 from agent.config.schema.arbiter import DynamoDbParameters
+from agent.core.effects import Kind, Notice, Severity
+from agent.core.ids import Instant
 from agent.core.protocol_version import OLDEST_SUPPORTED_VERSION
 from agent.decoding import decode_json
 from agent.doctor import host_network
 from agent.guided import steps
 from agent.guided.conventions import NewCluster, default_node_name, is_on_aws, recorded_vip, render_config
+from agent.notify.filters import NoticeFilter
 from agent.provision import init_discovery, inviter, join, second_path
 from agent.provision.exchange.bundle import create_bundle
 from agent.provision.exchange.join_protocol import HostIntroduction, Invitation
@@ -177,11 +181,25 @@ def test_init_with_notify_sends_incidents_and_metrics(host: Host, capsys: pytest
     assert """ --notify 'o'"'"'hara@example.com'\n""" in capsys.readouterr().out
     values = tomllib.loads(host.file.read_text())
     topic = "arn:aws:sns:ap-northeast-1:123456789012:kagemusha-shop"
+    notices = ["incident", "announced", "backup-missing", "duty-broke"]
     assert values["notify"] == {
-        "email": {"kind": "sns", "topic": topic, "notices": ["incident"]},
+        "email": {"kind": "sns", "topic": topic, "notices": notices},
         "metrics": {"kind": "cloudwatch"},
     }
     assert values["aws"] == {"announcements": "ask"}
+
+
+def test_email_of_init_gets_the_faults_that_open_no_incident_but_no_symptom(host: Host) -> None:
+    assert host.init(*SHOP, "--notify", "ops@example.com", "--yes") == 0
+    config = load(host.file, kits())
+    (email,) = (setup for setup in config.notify if setup.name == "email")
+    is_sent = NoticeFilter(email.table, {})
+    for kind in (Kind.ANNOUNCED, Kind.BACKUP_MISSING, Kind.DUTY_BROKE):
+        assert is_sent(Notice(at=Instant(0), kind=kind, severity=kind.lasting.severity, text="")), kind
+        assert not is_sent(Notice(at=Instant(0), kind=kind, severity=Severity.INFO, text="")), kind
+    for kind in (Kind.PEER_LOST, Kind.RESOURCE_FAILED, Kind.FAILOVER_BEGUN):
+        assert not is_sent(Notice(at=Instant(0), kind=kind, severity=Severity.ALARM, text="")), kind
+    assert not find_additions({"notify": tomllib.loads(config.text)["notify"]}), "0.7.0 must read the table"
 
 
 def test_init_without_aws_refuses_notify(

@@ -222,7 +222,8 @@ def _add_notify(parser: ArgumentParser) -> None:
         action="append",
         default=[],
         metavar="ADDRESS",
-        help="an email address that SNS notifies of incidents and of a silent cluster; can be repeated",
+        help="an email address that SNS notifies of incidents, missing backups, scheduled AWS events, "
+        "failed agent tasks and a silent cluster; can be repeated",
     )
 
 
