@@ -421,8 +421,7 @@ class HierarchyTable:
     defaults: Annotated[
         Literal["0.5", "0.6", "0.7"] | None,
         Meta(
-            description="This key is accepted, and has no effect. An agent of 0.7.0 still obeys it, so "
-            "leave it as it is while a node runs that release, or may return to it.",
+            description="This key is accepted, and has no effect. Leave it as it is during an upgrade.",
         ),
     ] = None
     switchback: Annotated[

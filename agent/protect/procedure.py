@@ -451,7 +451,7 @@ class Procedure:
             yield self._describe_data()
         can_hang = any(not unit.endswith(".timer") for unit in application.unit_names)
         if can_hang and not self._exposed and not options.check:
-            cli = "without --check, a service that hangs counts as healthy."
+            cli = "without --check, a service that hangs is not restarted, and may count as healthy."
             yield Sentence(message("note-no-check"), "check", cli=cli)
         if not self._has_clients and not options.no_vip:
             yield Sentence(message("note-no-vip"), cli="the service gets no virtual IP address; see --vip.")

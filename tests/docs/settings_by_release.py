@@ -1,4 +1,4 @@
-"""Generator of the last section of docs/reference/toml.md, which lists this release's new settings."""
+"""Generator of the last section of docs/reference/toml.md, which lists what an older agent rejects."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from agent.config.toml.reader import parameters_of
 from agent.core.effects import Kind
 from agent.core.protocol_version import OLDEST_SUPPORTED_VERSION
-from packages.version import VERSION
 from tests.released.recorders.syntax import declared_tables
 
 _INTRODUCTION = """
@@ -16,10 +15,11 @@ _INTRODUCTION = """
 
 An agent cannot read the settings of a later release. `kage config apply` rejects a change that introduces one
 until every node, including each worker, is known to run that release. Remove them before a
-[downgrade](../how-to/upgrade.md#downgrade-the-nodes). The table lists this release's additions.
+[downgrade](../how-to/upgrade.md#downgrade-the-nodes).
+The oldest supported release cannot read these settings:
 
-| Release | Place | Settings |
-|---|---|---|
+| Place | Settings |
+|---|---|
 """
 
 
@@ -29,8 +29,7 @@ def section() -> str:
     for place, setting in _settings():
         rows[place].append(setting)
     return _INTRODUCTION + "".join(
-        f"| {VERSION.removesuffix('.dev')} | {place} | {', '.join(sorted(rows[place]))} |\n"
-        for place in sorted(rows)
+        f"| {place} | {', '.join(sorted(rows[place]))} |\n" for place in sorted(rows)
     )
 
 

@@ -375,7 +375,7 @@ class PoolTable:
         HostName | None,
         Meta(
             description="The host name that the backends' certificates must contain. If this is not set, "
-            "any name is accepted.",
+            "any name is accepted, so always set it with a public CA.",
             extra={"safe": True},
         ),
     ] = None

@@ -96,7 +96,8 @@ class HealthCheckTable:
         Path | None,
         Meta(
             description="A PEM file with the CA certificate that signs the server's certificate. If this is "
-            "set, the check connects over TLS. Without it, an `https` check accepts any certificate."
+            "set, the check connects over TLS. Without it, an `https` check passes with any certificate, but "
+            "raises an alarm for an expired one."
         ),
     ] = None
     tls_name: Annotated[
