@@ -391,7 +391,7 @@ class Agent:
             unverified_paths=lambda name: self.config.unverified_paths.get(name, ()),
             probes=lambda: build_probes(self.config, self._kits.kits),
             check_addresses=lambda tags, owner: address_findings(self.config, self._kits.kits, tags, owner),
-            fence_checks=lambda: ec2_checks(self.config.fencing_levels, self.me, self._kits.aws.ec2),
+            fence_checks=lambda: ec2_checks(self.config.fencing_levels, self.me, self._kits.aws),
             check_ports=lambda owner, name: self._blocked_ports.check(owner, name),  # noqa: PLW0108 (created later)
             aws=lambda: self.config.aws,
             host_checks=[self.store_check.check, self.operations.check_unread],

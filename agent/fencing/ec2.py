@@ -29,7 +29,7 @@ from agent.aws.timeouts import time_budget
 from agent.config.schema.fencing import Ec2Target
 from agent.core.ids import NodeId
 from agent.fencing.contract import FenceFailedError, FenceUnconfirmedError
-from recovery_kits.contract import ALWAYS, Ec2, Finding, Permission
+from recovery_kits.contract import ALWAYS, Aws, Ec2, Finding, Permission
 
 POLL_S, POLL_MAX_S = 0.25, 2.0  # DescribeInstances shares a rate limit with the whole account.
 CALLS_PER_STOP = 2  # A stop is confirmed by a second call, so no call may use up the time limit.
@@ -283,6 +283,23 @@ class Ec2Fence:
         except AwsError as error:
             if error.code != "DryRunOperation":
                 raise
+
+
+async def own_instance_findings(me: NodeId, targets: Mapping[NodeId, Ec2Target], aws: Aws) -> list[Finding]:
+    """Return a finding if `targets` names another instance for this node than the one that it runs on.
+
+    A peer would take the state of that instance, such as a replaced host's, as proof that this node is off.
+    """
+    if me not in targets:
+        return []
+    try:
+        actual = (await aws.identity()).instance_id
+    except AwsError:
+        return []  # Without the metadata service, there is nothing to compare.
+    if actual == (configured := targets[me].instance):
+        return []
+    problem = f"{me} runs on {actual}, so stopping {configured} would not fence it"
+    return [Finding(problem, f'set node.{me}.instance = "{actual}" in the fencing level')]
 
 
 def _is_transient(error: AwsError) -> bool:

@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Sequence
 from agent.config.schema.fencing import AgentLevel, Ec2Level, FencingLevel
 from agent.core.ids import NodeId
 from agent.fencing.cluster_labs import ClusterLabsFence
-from agent.fencing.ec2 import Ec2Fence
+from agent.fencing.ec2 import Ec2Fence, own_instance_findings
 from agent.fencing.levels import Level, Levels
-from recovery_kits.contract import Ec2, Finding, Permission
+from recovery_kits.contract import Aws, Ec2, Finding, Permission
 
 
 def open_levels(levels: Sequence[FencingLevel], me: NodeId, ec2: Ec2) -> Levels:
@@ -28,9 +28,17 @@ def open_fence(level: FencingLevel, me: NodeId, ec2: Ec2) -> Ec2Fence | ClusterL
             return ClusterLabsFence(me, level.targets)
 
 
-def ec2_checks(levels: Sequence[FencingLevel], me: NodeId, ec2: Ec2) -> list[Awaitable[list[Finding]]]:
-    """Return, for each EC2 level, a check with dry runs that the node `me` may stop the other nodes."""
-    return [open_fence(level, me, ec2).findings() for level in levels if isinstance(level, Ec2Level)]
+async def level_findings(level: FencingLevel, me: NodeId, aws: Aws) -> list[Finding]:
+    """Check a fencing level on the node `me` without fencing any node, and return its problems."""
+    findings = await open_fence(level, me, aws.ec2).findings()
+    if isinstance(level, Ec2Level):
+        findings += await own_instance_findings(me, level.targets, aws)
+    return findings
+
+
+def ec2_checks(levels: Sequence[FencingLevel], me: NodeId, aws: Aws) -> list[Awaitable[list[Finding]]]:
+    """Return, for each EC2 level, a check that it names the instance of `me`, which may stop the others."""
+    return [level_findings(level, me, aws) for level in levels if isinstance(level, Ec2Level)]
 
 
 def level_permissions(level: FencingLevel, me: NodeId | None) -> tuple[Permission, ...]:

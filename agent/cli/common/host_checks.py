@@ -38,7 +38,7 @@ from agent.executor.starts.preflight import (
 )
 from agent.executor.starts.takeover import TakeoverVerifier
 from agent.fencing import watchdog
-from agent.fencing.factory import open_fence
+from agent.fencing.factory import level_findings
 from agent.i18n import in_english
 from agent.notify import validation as notices
 from agent.reconfig.addresses.taken import is_in_vpc
@@ -260,7 +260,7 @@ def _fencing_checks(config: Config, node: NodeId, stack: ExitStack) -> list[Host
     )
     stack.callback(session.close)
     return [
-        (f"fencing {level.name}", open_fence(level, node, session.ec2).findings)
+        (f"fencing {level.name}", partial(level_findings, level, node, session))
         for level in config.fencing_levels
     ]
 

@@ -14,6 +14,7 @@ import pytest
 
 from agent.arbiters.cluster_identity import ClusterFingerprint
 from agent.arbiters.factory import open_arbiter
+from agent.aws.metadata import Machine
 from agent.cli.common import host_checks
 from agent.cli.main import main
 from agent.comm import keys
@@ -152,6 +153,26 @@ def test_check_validates_each_fencing_level_against_peers(
     stop, gone = checked.findings(tables + power, ALONE)
     assert stop.startswith("fencing stop: db-02: i-0123456789abcdef0: ")
     assert gone == f"fencing power: db-02: the fence agent {tmp_path}/fence_gone is not installed"
+
+
+def test_check_finds_fencing_level_that_names_another_instance_for_this_node(
+    checked: CheckRunner, world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    configured, other = (world.node(node).instance_id for node in ("db-01", "db-02"))
+    tables = (
+        '[fencing.level.stop]\npriority = 1\nkind = "ec2"\n'
+        f'node.db-01.instance = "{configured}"\nnode.db-02.instance = "{other}"\n'
+    )
+
+    def findings_on(instance: str) -> list[str]:
+        machine = Machine(instance_id=instance, region=REGION, availability_zone=f"{REGION}a", interfaces={})
+        monkeypatch.setattr("agent.aws.session.read_machine", lambda _timeout_s: machine)
+        return checked.findings(tables, ALONE)
+
+    assert findings_on(configured) == []
+    (replaced,) = findings_on("i-0123456789abcdef0")
+    assert replaced.startswith("fencing stop: db-01 runs on i-0123456789abcdef0, ")
+    assert configured in replaced
 
 
 def test_check_finds_missing_watchdog_device(checked: CheckRunner, tmp_path: Path) -> None:
