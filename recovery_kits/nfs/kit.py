@@ -135,8 +135,16 @@ class NfsKit(Kit[NfsParameters], ServesClients):
             raise self.error("attend", f"cannot apply `exports`, so a restart may fail: {error}") from error
 
     async def validate(self) -> list[Finding]:
-        """Check that the NFS programs and kernel module exist, and that the host runs no other NFS server."""
-        return await validate_host(self._server, self.tools.run)
+        """Check the NFS programs and kernel module, that no other NFS server runs, and `state`'s location."""
+        findings = await validate_host(self._server, self.tools.run)
+        if export := self.parameters.find_writable_export_of_state():
+            problem = (
+                f"`state` is inside the export {export.path}, so a client can change the records with which "
+                "clients reclaim their locks"
+            )
+            remedy = "set `state` to a directory of the protected filesystem that is outside the exports"
+            findings.append(Finding(problem, remedy, key=("state",)))
+        return findings
 
     async def _start_threads(self) -> None:
         for _ in range(_MAX_START_ATTEMPTS):

@@ -62,8 +62,8 @@ class NfsParameters:
         Path,
         Meta(
             description="A directory on the protected filesystem in which the server records its clients, so "
-            "that they can reclaim their locks on another node. It is created if it is missing. It should "
-            "not be inside an exported directory."
+            "that they can reclaim their locks on another node. It is created if it is missing. It must "
+            "not be inside a directory that is exported with `rw`."
         ),
     ]
     threads: Annotated[
@@ -109,6 +109,11 @@ class NfsParameters:
     def each_export(self) -> list[NfsExport]:
         """Parse `exports` into one `NfsExport` per directory and client. Raises BadParameter."""
         return [export for line in self.exports for export in _parse_export_line(line)]
+
+    def find_writable_export_of_state(self) -> NfsExport | None:
+        """Return an export through which clients can change `state`, or None if there is none."""
+        writable = (export for export in self.each_export() if "rw" in export.options.split(","))
+        return next((export for export in writable if self.state.is_relative_to(export.path)), None)
 
 
 def _parse_export_line(line: str) -> list[NfsExport]:

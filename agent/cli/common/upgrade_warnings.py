@@ -96,6 +96,11 @@ def find_behaviour_changes(
     yield from describe_left_behind(config, status)
     yield from find_job_changes(config, NodeId(status.node))
     yield from _finding(
+        _of_kit(config, "nfs", lambda server: server.find_writable_export_of_state()),
+        "clients can change the `state` of {} through an export, so its standbys will be `not ready`",
+        "set `state` to a directory outside the exports, which restarts the NFS server",
+    )
+    yield from _finding(
         _of_kit(config, "mirror", lambda mirror: mirror.fast_resync),
         "fast_resync loses its effect, so {} will resync whole chunks if its bitmap is coarse. The package "
         "refuses to install while the writes for an absent target are being recorded",

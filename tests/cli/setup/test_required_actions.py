@@ -147,3 +147,10 @@ def test_plan_names_export_behind_link_of_user(plan, tmp_path):
     assert "symbolic link" not in plan(server, ("0.7.0", "0.7.0"), "0.8.0")
     os.lchown(link, 65_534, 65_534)
     assert "shop will no longer start" in plan(server, ("0.7.0", "0.7.0"), "0.8.0")
+
+
+def test_plan_names_nfs_state_only_inside_writable_export(plan):
+    server = {"kit": "nfs", "state": "/srv/files/state", "exports": ["/srv/files 10.0.0.0/16(rw)"]}
+    assert "clients can change the `state`" in plan(server, ("0.7.0", "0.7.0"), "0.8.0")
+    outside = {**server, "state": "/srv/state"}
+    assert "clients can change the `state`" not in plan(outside, ("0.7.0", "0.7.0"), "0.8.0")

@@ -301,3 +301,22 @@ def test_directory_behind_link_of_user_is_not_exported(machine: FakeNfsHost, tmp
     server = kit(machine, replace(PARAMETERS, exports=(f"{link} *",)))._server
     with pytest.raises(PermissionError, match="not root's"):
         asyncio.run(server.prepare())
+
+
+@pytest.mark.parametrize(
+    ("export", "is_exposed"),
+    [
+        ("/mnt/DIR1 10.0.0.0/16(rw)", True),
+        ("/mnt/DIR1/state 10.0.1.0/24(ro) 10.0.2.0/24(sync,rw)", True),
+        ("/mnt/DIR1 10.0.0.0/16(ro)", False),
+        ("/mnt/DIR1 10.0.0.0/16", False),
+        ("/mnt/DIR1/stat 10.0.0.0/16(rw)", False),
+        ("/mnt/DIR1/state-of-art 10.0.0.0/16(rw)", False),
+    ],
+)
+def test_validate_reports_state_directory_only_inside_writable_export(
+    machine: FakeNfsHost, monkeypatch: pytest.MonkeyPatch, export: str, is_exposed: bool
+) -> None:
+    monkeypatch.setattr("shutil.which", lambda name, path: f"/usr/sbin/{name}")
+    findings = asyncio.run(kit(machine, replace(PARAMETERS, exports=(export,))).validate())
+    assert [(finding.key, finding.note) for finding in findings] == [(("state",), False)] * is_exposed
