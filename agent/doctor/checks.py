@@ -151,7 +151,7 @@ CHECKS = (
     DoctorCheck(
         "configuration-file",
         "host",
-        "only root can modify cluster.toml and the fencing and notification programs, which run as root",
+        "only root can modify cluster.toml and the fencing, notification and policy programs",
         _host_check(host.check_file_permissions),
     ),
     DoctorCheck(

@@ -193,7 +193,9 @@ def check_file_permissions(host: Host) -> Iterator[DoctorVerdict]:
             f"chmod o= {shell_word(secret_path)}",
         )
     if not unsafe:
-        yield ok("only root can modify the configuration file and the fencing and notification programs")
+        yield ok(
+            "only root can modify the configuration file and the fencing, notification and policy programs"
+        )
 
 
 def check_self_fence(host: Host) -> Iterator[DoctorVerdict]:
@@ -304,7 +306,7 @@ def _collect_permissions(config: Config) -> dict[str, FilePermissions] | FactUna
 
 
 def _programs(config: Config) -> Iterator[Path]:
-    """Yield the paths of the configured self-fence, notification and fence agent programs.
+    """Yield the paths of the configured programs for self-fencing, fencing, notifications and policies.
 
     No recovery kit validates these programs. Missing programs are skipped, because `kage check` reports them.
     """
@@ -314,6 +316,7 @@ def _programs(config: Config) -> Iterator[Path]:
         for destination in config.notify
         if isinstance(destination.parameters, ScriptParameters)
     ]
+    names += [setup.policy.command[0] for setup in config.health if setup.policy.command]
     for level in config.fencing_levels:
         if isinstance(level, AgentLevel):
             names += [target.agent for target in level.targets.values()]

@@ -211,6 +211,21 @@ command = ["{tell}", "ops"]
     assert f"{source} can be modified by users other than root" not in texts
 
 
+@pytest.mark.parametrize(("mode", "is_problem"), [(0o777, True), (0o755, False)])
+def test_program_of_health_policy_is_problem_only_if_others_can_write_it(
+    tmp_path: Path, mode: int, is_problem: bool
+) -> None:
+    source, program = tmp_path / "cluster.toml", tmp_path / "heap-percent"
+    source.touch(0o600)
+    program.touch()
+    program.chmod(mode)
+    name = config().cluster.hierarchies[0].name
+    policy = f'[health.heap]\napplies_to = ["{name}"]\ncommand = ["{program}"]\ncommand_above = 90\n'
+    verdicts = host.check_file_permissions(read_host(replace(config(tables=policy), source=source)))
+    texts = {verdict.text for verdict in problems(verdicts)}
+    assert (f"{program} can be modified by users other than root" in texts) == is_problem
+
+
 def test_world_readable_console_secrets_are_problem(tmp_path: Path) -> None:
     source, key = tmp_path / "cluster.toml", tmp_path / "key.pem"
     for path in (source, key):
