@@ -284,7 +284,7 @@ variable "folders" {
 variable "final_snapshot" {
   description = "Whether to take a snapshot of the data volume before it is destroyed."
   type        = bool
-  default     = false
+  default     = true
 }
 
 variable "iam_role_path" {

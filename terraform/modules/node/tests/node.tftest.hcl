@@ -260,3 +260,22 @@ run "throughput_above_quarter_of_iops_is_rejected" {
   }
   expect_failures = [var.data_volume_throughput]
 }
+
+run "data_volume_gets_final_snapshot_by_default" {
+  command = plan
+  assert {
+    condition     = aws_ebs_volume.data[0].final_snapshot
+    error_message = "Destroying a node must not lose its data unless the operator has chosen that."
+  }
+}
+
+run "final_snapshot_can_be_turned_off" {
+  command = plan
+  variables {
+    final_snapshot = false
+  }
+  assert {
+    condition     = !aws_ebs_volume.data[0].final_snapshot
+    error_message = "final_snapshot = false must skip the snapshot."
+  }
+}
