@@ -1,4 +1,4 @@
-"""Test that the commands in docs/reference/mirrors.md read a database and its rows from a replica.
+"""Tests of the documented commands that read a database from a replica, and that test its backup.
 
 A point-in-time copy of a disk image replaces the EBS snapshot. The EBS API calls are tested in
 tests/backups/test_mirror_snapshot.py.
@@ -88,3 +88,44 @@ def test_snapshot_restores_dropped_table_with_all_acknowledged_rows() -> None:
     )
     assert done.returncode == 0, done.stdout
     assert "\nmissing 0\n" in done.stdout, done.stdout
+
+
+# A database that archives its WAL to a directory of the host, and has crashed before archiving a segment.
+ARCHIVING_DATABASE = """
+exec 2>&1
+mount --make-rprivate /
+for each in /etc/postgresql /var/lib/postgresql /var/log/postgresql /run /mnt /dev/shm; do
+    mkdir -p $each
+    mount -t tmpfs -o mode=755,uid=$(id -u postgres),gid=$(id -g postgres) tmpfs $each
+done
+ip link set lo up
+pg_createcluster --locale C -o archive_mode=on -o archive_command=false 15 main -- --no-sync --wal-segsize 1
+pg_ctlcluster 15 main start
+runuser -u postgres -- psql -Xqc 'CREATE TABLE rows (number int)' -c 'SELECT pg_switch_wal()'
+pg_ctlcluster -m immediate 15 main stop
+echo "archive_command = 'cp %p /mnt/%f'" >>/etc/postgresql/15/main/postgresql.conf
+sh -c "$COMMAND"
+pg_ctlcluster 15 main stop
+echo "archived by the test: $(ls /mnt | wc -l)"
+pg_ctlcluster 15 main start
+pg_ctlcluster 15 main stop
+echo "archived by the service: $(ls /mnt | wc -l)"
+"""
+
+
+@needs(MOUNTS, installed("/usr/lib/postgresql/15"), NOT_A_NODE)
+def test_documented_backup_test_writes_nothing_to_the_wal_archive() -> None:
+    page = (PROJECT / "docs/how-to/restore-data.md").read_text()
+    (command,) = re.findall(r"--test --command '(.*)'$", page, re.MULTILINE)
+    done = subprocess.run(
+        [*UNSHARE_COMMAND, "bash", "-euc", ARCHIVING_DATABASE],
+        env={"PATH": f"{os.environ['PATH']}:/usr/sbin:/sbin", "COMMAND": command},
+        cwd="/",
+        capture_output=True,
+        text=True,
+        timeout=500,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout
+    assert "archived by the test: 0\n" in done.stdout, done.stdout
+    assert re.search("archived by the service: [1-9]", done.stdout), done.stdout
