@@ -122,7 +122,7 @@ variable "device" {
 }
 
 variable "preset" {
-  description = "The failure detection time, after which a node without heartbeats is declared lost: fast (0.3 s), balanced (2 s) or conservative (10 s). Use conservative in production. If null, a new cluster uses conservative, and one that a release before 0.3.0 created keeps balanced."
+  description = "The failure detection time, after which a node without heartbeats is declared lost: fast (0.3 s), balanced (2 s) or conservative (10 s). Use conservative in production. If null, a new cluster uses conservative, and an existing cluster keeps the default with which it was created."
   type        = string
   default     = null
 
@@ -151,13 +151,13 @@ variable "announcements" {
 }
 
 variable "address_waits_for_route" {
-  description = "Whether a node adds the virtual IP only after EC2 has confirmed the routes, which lengthens a takeover while the API is slow. If null, a new cluster does not wait, and one that a release before 0.3.0 created keeps waiting."
+  description = "Whether a node adds the virtual IP only after EC2 has confirmed the routes, which lengthens a takeover while the API is slow. If null, a new cluster does not wait, and an existing cluster keeps the default with which it was created."
   type        = bool
   default     = null
 }
 
 variable "nfs" {
-  description = "Whether the cluster exports /mnt/DIR1/share to the app instances by NFS. If null, a new lab does, and one that a release before 0.3.0 created does not."
+  description = "Whether the cluster exports /mnt/DIR1/share to the app instances by NFS. If null, a new lab does, and an existing lab keeps the default with which it was created."
   type        = bool
   default     = null
 }

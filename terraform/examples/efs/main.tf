@@ -17,7 +17,7 @@ module "cluster" {
   client_ports    = [8080]
   package         = var.package
   preset          = "conservative"
-  notices         = ["incident"]
+  notices         = ["incident", "announced", "backup-missing", "duty-broke"]
 
   data                  = null
   security_group_ids    = [aws_security_group.efs_clients.id]

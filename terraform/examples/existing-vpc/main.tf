@@ -16,7 +16,7 @@ module "cluster" {
   client_ports    = [5432]
   package         = var.package
   preset          = var.preset
-  notices         = ["incident"]
+  notices         = ["incident", "announced", "backup-missing", "duty-broke"]
 
   data_volume_gib        = var.data_volume_gib
   data_volume_iops       = var.data_volume_iops

@@ -35,7 +35,7 @@ variable "package" {
 }
 
 variable "preset" {
-  description = "The failure detection time, after which a node without heartbeats is declared lost: fast (0.3 s), balanced (2 s) or conservative (10 s). Use conservative in production. If null, a new cluster uses conservative, and one that a release before 0.3.0 created keeps balanced."
+  description = "The failure detection time, after which a node without heartbeats is declared lost: fast (0.3 s), balanced (2 s) or conservative (10 s). Use conservative in production. If null, a new cluster uses conservative, and an existing cluster keeps the default with which it was created."
   type        = string
   default     = null
 }

@@ -43,8 +43,7 @@ output "upgrade" {
   description = "The commands that install `package` on existing nodes. Changing `package` does not upgrade them."
   value = try(join("\n", concat(
     ["On one node after another, in the order that `kage upgrade --plan` prints, standbys first, as root:"],
-    [for name, each in local.packages : "${name}: kagemusha-first-boot '${each.source}' ${each.sha256}"],
-    ["If that says `parameter not set`, the node is of an older kind: fetch the package, and `apt-get install ./FILE`."]
+    [for name, each in local.packages : "${name}: kagemusha-first-boot '${each.source}' ${each.sha256}"]
   )), null)
 }
 

@@ -94,7 +94,7 @@ variable "hierarchy" {
 }
 
 variable "defaults" {
-  description = "This variable has no effect, but a value is still written to cluster.toml. An agent of 0.7.0 obeys it, so leave it as it is while a node runs that release, or may return to it."
+  description = "This variable has no effect, but a value is still written to cluster.toml."
   type        = string
   default     = null
 
@@ -105,7 +105,7 @@ variable "defaults" {
 }
 
 variable "resources" {
-  description = "The hierarchy's resources between the filesystem and the virtual IP, as [hierarchy.HIERARCHY.resource.NAME] tables of cluster.toml. With a mirror, the lowest resource must depend on fs-DATA, where DATA is data.name."
+  description = "The hierarchy's resources between the filesystem and the virtual IP, as [hierarchy.HIERARCHY.resource.NAME] tables of cluster.toml. With a mirror, the lowest resource must depend on fs-DATA, where DATA is data.name. Parameter Store holds the text unencrypted, so it must contain no secret."
   type        = string
   default     = ""
 }
@@ -171,7 +171,7 @@ variable "folders" {
 }
 
 variable "files" {
-  description = "Additional files to write on the nodes at their first boot, such as scripts that `resources` refers to, as a map from absolute path to content."
+  description = "Additional files to write on the nodes at their first boot, such as scripts that `resources` refers to, as a map from absolute path to content. They must contain no secret, because they are part of the user data, and every user of a node can read them."
   type        = map(string)
   default     = {}
 }
@@ -330,7 +330,7 @@ variable "kms_key_id" {
 }
 
 variable "preset" {
-  description = "The failure detection time, after which a node without heartbeats is declared lost: fast (0.3 s), balanced (2 s) or conservative (10 s). Use conservative in production. If null, a new cluster uses conservative, and one that a release before 0.3.0 created keeps balanced."
+  description = "The failure detection time, after which a node without heartbeats is declared lost: fast (0.3 s), balanced (2 s) or conservative (10 s). Use conservative in production. If null, a new cluster uses conservative, and an existing cluster keeps the default with which it was created."
   type        = string
   default     = null
 
@@ -371,7 +371,7 @@ variable "api_timeouts" {
 }
 
 variable "notices" {
-  description = "The kinds of event that the nodes send to the SNS topic. Use the kind incident for a pager. An empty list sends every warning and alarm."
+  description = "The kinds of event that the nodes send to the SNS topic. Use the kind incident for a pager, with announced, backup-missing and duty-broke, which open no incident. An empty list sends every warning and alarm."
   type        = list(string)
   default     = []
   nullable    = false
@@ -400,7 +400,7 @@ variable "periodic_dry_runs" {
 }
 
 variable "address_waits_for_route" {
-  description = "Whether a node adds the virtual IP only after EC2 has confirmed the routes, which lengthens a takeover while the API is slow. If null, a new cluster does not wait, and one that a release before 0.3.0 created keeps waiting."
+  description = "Whether a node adds the virtual IP only after EC2 has confirmed the routes, which lengthens a takeover while the API is slow. If null, a new cluster does not wait, and an existing cluster keeps the default with which it was created."
   type        = bool
   default     = null
 }

@@ -260,7 +260,7 @@ variable "disabled_units" {
 }
 
 variable "files" {
-  description = "Additional files to write at the first boot, such as scripts that cluster.toml refers to, as a map from absolute path to content. They are owned by root and have mode 0755."
+  description = "Additional files to write at the first boot, such as scripts that cluster.toml refers to, as a map from absolute path to content. They are owned by root and have mode 0755. They must contain no secret, because they are part of the user data."
   type        = map(string)
   default     = {}
 
