@@ -168,11 +168,13 @@ class SoftdogGuestWithSpares(GuestWithSpares, SoftdogGuest):
 
 
 class PackagedCluster(BackedUpInstances):
-    """A context manager that provides the instances, with package files in /root."""
+    """A context manager that provides the instances, with the packages of two releases in /root."""
 
-    def __init__(self, *packages: Path) -> None:
-        files = {f"/root/{package.name}": package for package in packages}
+    def __init__(self, old: Path, new: Path) -> None:
+        files = {f"/root/{package.name}": package for package in (old, new)}
         super().__init__(DISK_MB, files | _find_haproxy_files())
+        self.old = old
+        self.new = new
         self.owner = NODES[0]
         self.webhook: Webhook
         self._posts, self._rows = list[int](), list[int]()  # The acknowledged numbers.
@@ -186,8 +188,8 @@ class PackagedCluster(BackedUpInstances):
         """Return the node that should not run the service."""
         return OTHER[self.owner]
 
-    def set_up(self, package: Path) -> None:
-        """Install `package` on both nodes, protect the applications with it, and add the load balancer."""
+    def set_up(self) -> None:
+        """Install the old package on both nodes, protect the applications, and add the load balancer."""
         self.start(timeout_s=WAIT_TIMEOUT_S)
         self.webhook = Webhook(self.vpc, self.directory / "webhook")
         for guest in self.guests.values():
@@ -195,17 +197,24 @@ class PackagedCluster(BackedUpInstances):
             for path, text in FILES.items():
                 guest.write(path, text)
         runner, first = PageRunner(self, WAIT_TIMEOUT_S), self.guests[self.owner]
-        runner.run_step(Step(NODES, PREPARE_HOST.replace("PACKAGE", package.name)))
-        self.query(f"{SETUP}; {RECORD_BACKENDS}")
+        runner.run_step(Step(NODES, PREPARE_HOST.replace("PACKAGE", self.old.name)))
         first.write(CONFIG_FILE, CLUSTER)
         first.write("/root/kage", KAGE_FOR_GUESTS, 0o755)
         first.write("/root/lb.toml", BALANCER.replace("ROUTE_TABLES", json.dumps([*self.world.route_tables])))
         self.run(self.owner, SHARE_CONFIG)
         runner.run_step(Step(NODES, "systemctl enable --now kagemusha"))
         self.wait(self._are_connected, "the agents are connected")
-        self.run_with_volumes(self.owner, PROTECT.replace("DISKS", self.attach_volumes()))
+        self._protect(self.attach_volumes())
         self.serve_until(lambda: "backup_timestamp_seconds{" in self.api(self.owner).metrics())
         self.configure("$r /root/lb.toml")
+
+    def _protect(self, disks: str) -> None:
+        """Create the clients' table, and the hierarchy with backups. `disks` is the value of `--mirror`."""
+        self._create_table()
+        self.run_with_volumes(self.owner, PROTECT.replace("DISKS", disks))
+
+    def _create_table(self) -> None:
+        self.query(f"{SETUP}; {RECORD_BACKENDS}")
 
     def run(self, node: str, script: str) -> str:
         """Run a script in /root, and print and return its output."""

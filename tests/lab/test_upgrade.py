@@ -10,38 +10,29 @@ import json
 import re
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from agent.backups.retention import TESTED
-from agent.core.effects import Kind
-from packages.wheel import wheel_version
-from tests.lab import image
-from tests.lab.packaged_cluster import CONFIG_FILE, HAPROXY, Disruption, PackagedCluster
-from tests.machines.machine import PROJECT
-from tests.packaging import build_cache
-from tests.released.checkout import PREVIOUS_RELEASE, VERSIONS, ReleaseNotFoundError, recorded
-from tests.support.capabilities import installed, needs, program
-from tests.support.logs import LOGS
+from tests.lab.packaged_cluster import Disruption, PackagedCluster
+from tests.lab.upgrade_steps import (
+    DOWNGRADE_COMMAND,
+    MARKS,
+    UPGRADE_COMMAND,
+    install,
+    plan,
+    plan_with_new_package,
+    require_backups,
+    run_last_release,
+    switch_over,
+    undisturbed,
+)
+from tests.released.checkout import PREVIOUS_RELEASE, recorded
 
-pytestmark = [
-    pytest.mark.long,
-    pytest.mark.cluster,
-    pytest.mark.timeout(3_600),
-    needs(installed(HAPROXY), program("psql")),
-]
+pytestmark = MARKS
 
-MANUAL = (PROJECT / "docs/how-to/upgrade.md").read_text() + (PROJECT / "CHANGELOG.md").read_text()
-DOWNGRADE = MANUAL.partition(f"### Downgrade to {VERSIONS[PREVIOUS_RELEASE]}\n")[2].partition("\n#")[0]
 RELEASED_KINDS = set(recorded(PREVIOUS_RELEASE, "offered.json")["words"]["Kind"].values())
-# These values change if an application restarts, or if a leg is detached and added again.
-IDENTITIES = """
-systemctl show --property MainPID app postgresql@15-main
-stat --format '%i %n' /sys/block/md*/md/dev-*
-"""
 NEW_SETTING = "include_output = true"  # The last release cannot read this key.
 # The lab is no production system, so the doctor finds problems under every release.
 DOCTOR = "kage doctor --json 2>doctor.log || [ $? = 1 ]"
@@ -60,31 +51,9 @@ systemd-run --unit link --remain-after-exit --property Before=network.target \
 
 
 @pytest.fixture(scope="module")
-def old() -> Path:
-    """Provide the Debian package of the last release."""
-    try:
-        return next(build_cache.released(PREVIOUS_RELEASE).glob("*.deb"))
-    except ReleaseNotFoundError as exc:
-        pytest.skip(str(exc))
-
-
-@pytest.fixture(scope="module")
-def new() -> Path:
-    """Provide the Debian package of this source tree."""
-    return next(build_cache.current().glob("*.deb"))
-
-
-@pytest.fixture(scope="module")
-def shop(old: Path, new: Path, request: pytest.FixtureRequest) -> Iterator[PackagedCluster]:
+def shop(request: pytest.FixtureRequest) -> Iterator[PackagedCluster]:
     """Provide a cluster that the last release has set up."""
-    try:
-        shop = PackagedCluster(old, new)
-    except image.LabUnavailableError as exc:
-        pytest.skip(str(exc))
-    with shop:
-        request.node.stash[LOGS] = shop.log_tails
-        shop.set_up(old)
-        yield shop
+    yield from run_last_release(PackagedCluster, request)
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -136,78 +105,15 @@ def count_findings(reports: dict[str, Any]) -> Counter[tuple[str, str, str]]:
     )
 
 
-def documented(command: str) -> str:
-    """Return a command after asserting that the guide or the changelog contains it."""
-    assert command in MANUAL
-    return command
-
-
-@contextmanager
-def undisturbed(shop: PackagedCluster, title: str) -> Iterator[None]:
-    """Assert that the block fails no request, restarts no application and detaches no leg."""
-    before = shop.run(shop.owner, IDENTITIES)
-    with shop.under_load(title) as disruption:
-        yield
-    assert disruption == Disruption()
-    assert shop.run(shop.owner, IDENTITIES) == before
-
-
-def plan(shop: PackagedCluster, node: str, package: Path) -> str:
-    """Return the plan that a node's installed command prints for a package."""
-    return shop.run(node, documented("kage upgrade --plan FILE").replace("FILE", package.name))
-
-
-def require_ready(shop: PackagedCluster, node: str) -> None:
-    """Assert that `kage ready` passes. It gets three attempts, because a check can time out in a guest."""
-    shop.run(node, " || ".join([documented("kage ready")] * 3))
-
-
-def install(shop: PackagedCluster, command: str, package: Path) -> None:
-    """Install a package on the standby and then on the owner, and assert that no configuration changes."""
-    version = wheel_version(next(package.parent.glob("*.whl")))
-    before = shop.guests[shop.owner].read(CONFIG_FILE)
-    for node in (shop.standby, shop.owner):
-        shop.run(node, documented(command).replace("FILE", package.name) + " --yes")
-        shop.wait_protected()
-        shop.run(node, documented("kage status"))
-        shop.run(node, documented("kage mirror status"))
-        assert {view.name: view.version for view in shop.api(node).status().nodes}[node] == version
-        remaining = plan(shop, node, package)
-        assert remaining.count("apt install") == (node == shop.standby)
-        assert "Resolve before" not in remaining
-        require_ready(shop, node)
-    assert [guest.read(CONFIG_FILE) for guest in shop.guests.values()] == [before, before]
-
-
-def switch_over(shop: PackagedCluster, title: str) -> None:
-    """Switch over under load, and assert that the clients have noticed it and have lost no write."""
-    with shop.under_load(f"switchover {title}") as disruption:
-        shop.switch_over()
-    assert disruption.lost_connections > 0
-
-
-def require_backups(shop: PackagedCluster, count: int) -> None:
-    """Assert that the installed release lists all backups as complete, and misses none."""
-    listing = shop.run(shop.owner, "kage mirror backups")
-    assert len(shop.images) == count
-    for backup in shop.images:
-        assert re.search(rf"{backup}.*\bcomplete\b|\bcomplete\b.*{backup}", listing)
-    for node in shop.guests:
-        assert "backup-missing" not in {found.kind for found in shop.api(node).status().conditions}
-
-
-def test_upgrade_needs_no_action_and_disturbs_no_client(shop: PackagedCluster, new: Path) -> None:
-    unpack = documented("dpkg-deb --extract FILE new")
-    show = documented("new/opt/kagemusha/bin/python -I new/opt/kagemusha/bin/kage upgrade --plan FILE")
+def test_upgrade_needs_no_action_and_disturbs_no_client(shop: PackagedCluster) -> None:
     with undisturbed(shop, "upgrade"):
-        steps = shop.run(shop.standby, f"{unpack}\n{show}".replace("FILE", new.name))
+        steps = plan_with_new_package(shop, shop.standby)
         assert re.findall(r"^# (db-\d+),", steps, re.MULTILINE) == [shop.standby, shop.owner]
-        assert steps.count(f"apt install ./{new.name}\n") == 2
+        assert steps.count(f"apt install ./{shop.new.name}\n") == 2
         # Only the owner has the database's settings.
         assert re.findall(r"Before you install .*: run (.*) as root", steps) == ["`kage upgrade --plan`"]
-        on_owner = shop.run(shop.owner, f"{unpack}\n{show}".replace("FILE", new.name))
-        assert "before" not in on_owner.lower()
-        install(shop, "apt install ./FILE", new)
+        assert "before" not in plan_with_new_package(shop, shop.owner).lower()
+        install(shop, UPGRADE_COMMAND, shop.new)
 
 
 def test_upgraded_cluster_has_only_new_notes_and_sends_nothing(
@@ -268,22 +174,19 @@ def test_upgraded_cluster_sends_new_notifications_only_for_faults(
     assert len(pages) == 1
 
 
-def test_changelog_names_every_setting_that_prevents_the_downgrade(shop: PackagedCluster, old: Path) -> None:
+def test_plan_names_the_setting_that_prevents_the_downgrade(shop: PackagedCluster) -> None:
     key = NEW_SETTING.partition(" ")[0]
-    assert f"Remove `{key}`" in DOWNGRADE
     with undisturbed(shop, "new setting and its removal"):
         shop.configure(f"/^notices = /a {NEW_SETTING}")
-        (obstacle,) = re.findall(r"before downgrading: (.*)", plan(shop, shop.owner, old))
+        (obstacle,) = re.findall(r"before downgrading: (.*)", plan(shop, shop.owner, shop.old))
         shop.configure(f"/^{key} /d")
     assert key in obstacle
-    assert "before downgrading" not in plan(shop, shop.owner, old)
-    for kind in {kind.value for kind in Kind} - RELEASED_KINDS:  # A destination's `notices` can name it.
-        assert f"`{kind}`" in DOWNGRADE
+    assert "before downgrading" not in plan(shop, shop.owner, shop.old)
 
 
-def test_downgrade_disturbs_no_client(shop: PackagedCluster, old: Path) -> None:
+def test_downgrade_disturbs_no_client(shop: PackagedCluster) -> None:
     with undisturbed(shop, "downgrade"):
-        install(shop, "apt install --allow-downgrades ./FILE", old)
+        install(shop, DOWNGRADE_COMMAND, shop.old)
 
 
 def test_downgraded_nodes_read_what_the_new_release_has_stored(

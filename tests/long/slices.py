@@ -74,6 +74,7 @@ SLICES: dict[str, tuple[str, ...]] = {
     "selinux": _lab("selinux_*"),
     "twin": _lab("twin"),
     "upgrade": _lab("upgrade"),
+    "upgrade-by-hand": _lab("upgrade_by_hand"),
     "cold-upgrade": _lab("cold_upgrade"),
     "node-replacement": _lab("node_replacement", "watchdog"),
     "nfs": _lab("nfs", "fileserver"),
