@@ -192,6 +192,16 @@ class Config:
             if setup.kit == "haproxy" and any(node.self_balancing for node in setup.parameters.values())
         }
 
+    def affinity_ports(self) -> dict[Tag, tuple[int, frozenset[NodeId]]]:
+        """Return the TCP port and the nodes of each load balancer that shares its clients' backends."""
+        return {
+            tag: (parameters.peer_port, frozenset(setup.parameters))
+            for tag, setup in self.resources.items()
+            if setup.kit == "haproxy"
+            for parameters in setup.parameters.values()
+            if parameters.has_peers
+        }
+
     def mirror_ports(self) -> dict[Tag, tuple[int, frozenset[NodeId]]]:
         """Return the TCP port of each mirror, and the nodes between which it replicates."""
         return {

@@ -28,10 +28,12 @@ class Traffic(NamedTuple):
 
 
 MIRRORS = Traffic("mirrors", "tcp", MIRROR_PORT, port_count=10)  # Each mirror needs its own port.
+AFFINITY = Traffic("affinity", "tcp", 7410)  # The load balancers share which backend each client has.
 TUNNEL = Traffic("self-balancing", "udp", TUNNEL_PORT)
 NODE_TRAFFIC = (
     Traffic("heartbeats", "udp", CLUSTER_PORT, is_agent=True),
     Traffic("messages", "tcp", CLUSTER_PORT, is_agent=True),
     MIRRORS,
+    AFFINITY,
     TUNNEL,
 )

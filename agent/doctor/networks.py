@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from itertools import permutations
 
 from agent.config.model import Address, Config
-from agent.config.ports import MIRRORS, NODE_TRAFFIC, TUNNEL
+from agent.config.ports import AFFINITY, MIRRORS, NODE_TRAFFIC, TUNNEL
 from agent.core.ids import NodeId
 from agent.doctor.cloud import Cloud, PathInterface, SecurityGroup, SecurityGroupRule
 from agent.doctor.contract import DoctorOutcome, DoctorVerdict, ok, problem, require_fact, unknown
@@ -45,6 +45,10 @@ def required_flows(config: Config) -> Iterator[TrafficFlow]:
             uses += [
                 (TUNNEL, f"the tunnel of {tag}", TUNNEL.default_port, set(nodes))
                 for tag, nodes in gateways.items()
+            ]
+            uses += [
+                (AFFINITY, f"the affinity of {tag}", port, set(nodes))
+                for tag, (port, nodes) in config.affinity_ports().items()
             ]
         for (sender, source), (receiver, target) in permutations(path.addresses.items(), 2):
             for traffic, purpose, port, nodes in uses:

@@ -132,3 +132,14 @@ def test_listed_and_discovered_backends_are_described(
     assert isinstance(found, Backends)
     assert [eni.id for eni in found.interfaces.values()] == [world.nodes[0].interfaces[0].id]
     assert set(found.groups) == set(found.interfaces["10.0.3.4"].groups)
+
+
+@pytest.mark.parametrize(("affinity", "is_needed"), [("client", True), ("active", False)])
+def test_only_shared_affinity_needs_the_peer_port(affinity: str, *, is_needed: bool) -> None:
+    rules = [rule(protocol, 7400, 7400, "10.0.0.0/16") for protocol in ("tcp", "udp")]
+    cloud = replace(GOOD, groups=group("sg-1") | group("sg-2", rules))
+    pool = f'affinity = "{affinity}"\n{MEMBERS}'
+    tables = TABLES.replace('"tcp"', '"http"').format(balancer="", pool=pool)
+    cluster = config(ROUTE + 'depends_on = ["ip"]', tables=tables)
+    texts = [verdict.text for verdict in problems(check_security_groups(cluster, cloud))]
+    assert ["the affinity of lb (TCP 7410)" in text for text in texts] == [True] * is_needed

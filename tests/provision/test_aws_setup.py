@@ -107,7 +107,13 @@ def account(
 
 
 def peer_rules(*addresses: str) -> set[tuple[str, int, int, str]]:
-    ports = (("udp", 7400, 7400), ("tcp", 7400, 7400), ("tcp", 10809, 10818), ("udp", 7411, 7411))
+    ports = (
+        ("udp", 7400, 7400),
+        ("tcp", 7400, 7400),
+        ("tcp", 10809, 10818),
+        ("tcp", 7410, 7410),
+        ("udp", 7411, 7411),
+    )
     return {(*port, f"{address}/32") for port in ports for address in addresses}
 
 
@@ -216,7 +222,9 @@ def test_existing_statements_and_rules_are_kept(account: NewAccount) -> None:
     assert account.set_up(*NODES, *VIP, "--yes") == 0, account.err
     assert account.statements()[0] == own
     assert [statement["Sid"] for statement in account.statements()] == ["Vote", "Look", "MoveRoutes", "Vote1"]
-    added = {rule for rule in peer_rules("10.0.3.4", "10.0.6.4") if rule[:2] != ("tcp", 7400)}
+    added = {
+        rule for rule in peer_rules("10.0.3.4", "10.0.6.4") if rule[:2] not in {("tcp", 7400), ("tcp", 7410)}
+    }
     assert account.rules() == {("tcp", 7000, 10810, "10.0.0.0/16"), *added}
     assert account.set_up(*NODES, *VIP) == 0
 
@@ -295,7 +303,7 @@ def test_printed_commands_are_quoted_and_change_nothing(account: NewAccount) -> 
     assert create[1:5] == ["dynamodb", "create-table", "--table-name", "kagemusha-shop"]
     assert wait[1:4] == ["dynamodb", "wait", "table-exists"]
     assert check[4:6] == [account.world.nodes[0].interfaces[0].id, "--no-source-dest-check"]
-    assert len(json.loads(rules[rules.index("--ip-permissions") + 1])) == 8
+    assert len(json.loads(rules[rules.index("--ip-permissions") + 1])) == 10
     assert account.set_up(*NODES, *VIP, "--yes") == 0
     assert json.loads(policy[policy.index("--policy-document") + 1])["Statement"] == account.statements()
 

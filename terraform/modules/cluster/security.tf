@@ -13,6 +13,7 @@ locals {
   between = merge({
     "Heartbeats"     = { protocol = "udp", from = 7400, to = 7400 }
     "Messages"       = { protocol = "tcp", from = 7400, to = 7400 }
+    "Affinity"       = { protocol = "tcp", from = 7410, to = 7410 }
     "Self-balancing" = { protocol = "udp", from = 7411, to = 7411 }
   }, local.has_mirror ? local.mirrors : {})
   proxy_port = try([tonumber(regex(":([0-9]+)/?$", var.proxy.url)[0])], [])
