@@ -65,12 +65,13 @@ class IpParameters:
         ),
     ]
     announce: Annotated[
-        bool,
+        bool | None,
         Meta(
-            description="Announce the move to the neighbors on the link (gratuitous ARP or unsolicited "
-            "neighbor advertisement). Set it on Ethernet. A VPC does not need it."
+            description="Whether to announce a move to the neighbors on the link (gratuitous ARP or "
+            "unsolicited neighbor advertisement), which a VPC ignores. By default, a move is announced on "
+            "Ethernet, and a failure to do so is logged. With true, that failure fails the start."
         ),
-    ] = False
+    ] = None
 
     def __post_init__(self) -> None:
         address = self.address.ip
@@ -117,7 +118,7 @@ class IpKit(Kit[IpParameters]):
         return (parameters.address.ip,)
 
     async def restore(self) -> None:
-        """Add the address to the device unless it is already there, and announce it if configured."""
+        """Add the address to the device unless it is already there, and announce it."""
         view = await self._require_view("restore")
         link = view.links.get(self._device)
         if link is None:
@@ -132,8 +133,7 @@ class IpKit(Kit[IpParameters]):
             view.holders.clear()
         if not view.holders:
             await self._add("restore")
-        if self.parameters.announce:
-            self._announce(link)
+        self._announce(link)
 
     async def remove(self) -> None:
         """Reset the address's TCP connections, and delete the address from the configured device.
@@ -230,8 +230,7 @@ class IpKit(Kit[IpParameters]):
             # Finish adding even if cancelled. Otherwise the address could appear after a subsequent `remove`.
             await asyncio.wait({adding})
         self.tools.tell(f"{remover} removed {address} from {device}; the address has been added again")
-        if self.parameters.announce:
-            self._announce(link)
+        self._announce(link)
         return True
 
     async def validate(self) -> list[Finding]:
@@ -252,19 +251,6 @@ class IpKit(Kit[IpParameters]):
         if not view.links[device].up:
             findings.append(Finding(f"{device} is down", f"ip link set {shell_word(device)} up"))
         return findings + await check_reset_support()
-
-    async def announcement_notes(self) -> list[Finding]:
-        """Return a note if the address can move between nodes on Ethernet without being announced."""
-        link = (await self._require_view("validate")).links.get(self._device)
-        is_ethernet = link is not None and len(link.mac) == len(_NO_MAC) and link.mac != _NO_MAC
-        if self.parameters.announce or not is_ethernet or len(self.tools.site.nodes) < 2:
-            return []
-        problem = (
-            f"after a move, clients on {self._device} keep sending to the previous node until their neighbor "
-            f"cache entry for {self.parameters.address.ip} expires"
-        )
-        remedy = "set `announce = true`, or `announce = false` if routes direct the traffic"
-        return [Finding(problem, remedy, note=True, key=("announce",))]
 
     async def _add(self, action: str) -> None:
         address, device = self.parameters.address, self._device
@@ -297,12 +283,18 @@ class IpKit(Kit[IpParameters]):
             )
 
     def _announce(self, link: LinkState) -> None:
+        """Tell the neighbors that this node has the address. Only `announce = true` makes that mandatory."""
+        setting = self.parameters.announce
+        is_ethernet = len(link.mac) == len(_NO_MAC) and link.mac != _NO_MAC
+        if setting is False or (setting is None and not is_ethernet):
+            return
         try:
             announce(self._device, link.mac, self.parameters.address.ip)
         except (OSError, ValueError) as problem:
-            raise self.error(
-                "restore", f"the address was added, but cannot be announced on the link: {problem}"
-            ) from problem
+            reason = f"the address was added, but cannot be announced on the link: {problem}"
+            if setting:
+                raise self.error("restore", reason) from problem
+            self.tools.log(reason)
 
     def _conflicts(self, view: AddressView) -> list[AddressAssignment]:
         """Return the assignments of the address that have the wrong device or the wrong prefix length."""

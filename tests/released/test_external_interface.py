@@ -24,9 +24,14 @@ CHUNK_DEFAULT_CHANGE = ".bitmap_chunk_kib: 64 became None"
 # The key `defaults` is accepted and has no effect, so the model does not list the hierarchies that set it.
 DEFAULTS_KEY_CHANGE = "cluster.toml: hierarchy.* HierarchyTable: defaults: default: '0.5' became None"
 DEFAULTS_MODEL_CHANGES = (".with_new_defaults is gone", ".with_0_7_defaults is gone")
-# A unit has a start guard, and NFS clients have time to reclaim their locks, unless the file says otherwise.
-SAFE_DEFAULT_CHANGES = (".guard: False became True", ".grace_ms: 15000 became 90000")
+# By default, a move is announced, a unit has a start guard, and NFS clients have time to reclaim their locks.
+SAFE_DEFAULT_CHANGES = (
+    ".announce: False became None",
+    ".guard: False became True",
+    ".grace_ms: 15000 became 90000",
+)
 SAFE_DEFAULT_KEYS = (
+    "cluster.toml: hierarchy.*.resource.* IpParameters: announce: default: False became None",
     "cluster.toml: hierarchy.*.resource.* NfsParameters: grace: default: 15000 became 90000",
     "cluster.toml: hierarchy.*.resource.* SystemdParameters: guard: default: False became None",
 )

@@ -19,7 +19,10 @@ pytestmark = pytest.mark.slow
 
 CONFIG = Path(__file__).parent / "files" / "bucket.toml"
 # The changelog describes each of these.
-INTENDED_CHANGES = ["recovery_kits.nfs: NfsParameters: parameters: grace_ms: default: 15000 became 90000"]
+INTENDED_CHANGES = [
+    "recovery_kits.ip: IpKit: members: announcement_notes is gone",
+    "recovery_kits.nfs: NfsParameters: parameters: grace_ms: default: 15000 became 90000",
+]
 
 
 def test_public_names_keep_their_signatures() -> None:

@@ -41,14 +41,12 @@ from agent.fencing import watchdog
 from agent.fencing.factory import level_findings
 from agent.i18n import in_english
 from agent.notify import validation as notices
-from agent.reconfig.addresses.taken import is_in_vpc
 from agent.reconfig.arbiter_admission import find_foreign_records
 from agent.runtime.external import PROBE_TIMEOUT_S, is_reachable
 from agent.system import support
 from agent.system.addresses import is_local
 from agent.system.withholding import join_unless_withheld
 from recovery_kits.contract import Finding, Kit
-from recovery_kits.ip import IpKit
 from recovery_kits.linux.sockets import foreign_port_holders
 
 CHECK_TIMEOUT_S = 20.0  # Applies to each check separately.
@@ -207,10 +205,6 @@ async def _validate_resource(
             remedy = f"{provider} will provide the missing item when that resource is in service"
             finding = replace(finding, note=True, remedy=remedy)
         findings.append(finding)
-    if isinstance(kit, IpKit) and not is_in_vpc(config):
-        # A note gets a location only if the file sets its key, which is then a deliberate choice.
-        notes = await kit.announcement_notes()
-        findings += [note for note in notes if with_location(config, node, tag, note) == note]
     return findings + unproved_access(kit)
 
 

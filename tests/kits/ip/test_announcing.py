@@ -6,16 +6,14 @@ import asyncio
 import errno
 import json
 import queue
-import re
 import socket
 import threading
-from contextlib import ExitStack
+from dataclasses import replace
 from ipaddress import IPv4Interface, IPv6Address, IPv6Interface
 from pathlib import Path
 
 import pytest
 
-from agent.cli.common import host_checks
 from agent.config.load import parse
 from recovery_kits.contract import KitError
 from recovery_kits.ip import IpKit
@@ -28,8 +26,6 @@ from tests.kits.aws_harness import no_command
 from tests.kits.ip.conftest import V4, V6, FakeLinks, NetworkNamespace, in_namespace, kit, network_namespace
 from tests.support.small_cluster import ALONE, cluster_tables
 from tests.support.waiting import wait_until
-
-GUIDE = Path(__file__).parents[3] / "docs/how-to/migrate-from-pacemaker.md"
 
 
 @pytest.mark.parametrize("address", [V4, V6])
@@ -45,23 +41,21 @@ def test_announcement_reaches_veth_peer(
         assert heard == neighbour_advertisement(raw, address.ip)
 
 
-def _config(keys, *, settings=ALONE, nodes='["db-01", "db-02"]', device="v0"):
-    text = (
-        f"{cluster_tables(settings=settings)}[hierarchy.app]\nnodes = {nodes}\n[hierarchy.app.resource.vip]\n"
-    )
+def _config(keys, *, device="v0"):
+    text = f'{cluster_tables(settings=ALONE)}[hierarchy.app]\nnodes = ["db-01", "db-02"]\n'
+    text += "[hierarchy.app.resource.vip]\n"
     text += f'kit = "ip"\naddress = "{V4}"\ndevice = "{device}"\n{keys}\n'
     return parse(text, Path("cluster.toml"), kits())
 
 
-@pytest.mark.parametrize("follows_guide", [True, False])
-def test_client_follows_a_move_at_once_only_with_the_pacemaker_guides_setting(inside, follows_guide):
-    (setting,) = re.findall(r"IPaddr2.*`(announce = \w+)`", GUIDE.read_text())
-    parameters = _config(setting * follows_guide).resources["vip"].parameters["db-01"]
+@pytest.mark.parametrize("is_announced", [True, False])
+def test_client_follows_a_move_at_once_unless_the_announcement_is_turned_off(inside, is_announced):
+    parameters = _config("" if is_announced else "announce = false").resources["vip"].parameters["db-01"]
 
     def client_reaches_address():
         def connect():
             with socket.socket() as connection:
-                connection.settimeout(10 if follows_guide else 0.3)
+                connection.settimeout(10 if is_announced else 0.3)
                 return connection.connect_ex((str(V4.ip), 9)) == errno.ECONNREFUSED
 
         return in_namespace(inside.pid, connect)
@@ -80,31 +74,22 @@ def test_client_follows_a_move_at_once_only_with_the_pacemaker_guides_setting(in
         inside.sh("ip link set p2 nomaster")  # The first node is lost.
         second.run_action(IpKit(parameters, tools(no_command)).restore)
         # The client has sent nothing since the move, so only an announcement can have changed its cache.
-        assert (":03 " in inside.sh(f"ip neighbour show {V4.ip}")) is follows_guide
-        assert client_reaches_address() is follows_guide
+        assert (":03 " in inside.sh(f"ip neighbour show {V4.ip}")) is is_announced
+        assert client_reaches_address() is is_announced
 
 
-def test_check_notes_only_a_movable_unannounced_address_on_ethernet_outside_aws(
-    inside, monkeypatch, tmp_path
-):
-    def notes(keys="", **options):
-        async def check():
-            with ExitStack() as stack:
-                _, made = host_checks._make_kits(config, "db-01", stack)
-                return await host_checks._validate_resource(config, "db-01", made, "vip")
+@pytest.mark.parametrize(("device", "log_count"), [("v0", 1), ("lo", 0)])
+def test_default_announcement_fails_no_start_and_needs_ethernet(inside, monkeypatch, device, log_count):
+    def refuse(*_arguments):
+        raise PermissionError
 
-        config = _config(keys, **options)
-        return [found.note for found in inside.run_action(check) if "announce" in found.remedy]
-
-    monkeypatch.setattr("agent.doctor.host._DMI_DIR", tmp_path)
-    route = f'[hierarchy.app.resource.route]\nkit = "route"\ndestination = "{V4}"\n'
-    route += 'route_tables = ["rtb-0123abcd"]'
-    assert notes() == [True]
-    assert notes("announce = true") == notes("announce = false") == notes(route) == []
-    assert notes(device="lo") == notes(nodes='["db-01"]') == []
-    assert notes(settings=f'{ALONE}\nplatform = "aws"') == []
-    (tmp_path / "sys_vendor").write_text("Amazon EC2\n")
-    assert notes() == []
+    monkeypatch.setattr("recovery_kits.ip.kit.announce", refuse)
+    inside.sh("ip link set lo up")
+    lines = []
+    parameters = _config("", device=device).resources["vip"].parameters["db-01"]
+    inside.run_action(IpKit(parameters, replace(tools(no_command), log=lines.append)).restore)
+    assert str(V4) in inside.sh(f"ip address show dev {device}")
+    assert sum("cannot be announced" in line for line in lines) == log_count
 
 
 def test_announce_closes_socket_in_other_thread(
