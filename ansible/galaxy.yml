@@ -1,7 +1,7 @@
 ---
 namespace: kagemusha
 name: cluster
-version: 0.8.0-dev
+version: 0.8.0
 description: Install, configure and patch Kagemusha high-availability clusters.
 readme: README.md
 authors:
