@@ -38,7 +38,10 @@ REQUEST = "curl --silent --output /dev/null --write-out '%{http_code}' http://12
 
 def read_findings(lab: EnforcingInstances) -> tuple[dict[str, dict], dict[str, dict]]:
     """Return the standby's problems and notes about SELinux, by the name under which each is accepted."""
-    ((standby,),) = (view["standbys"] for view in json.loads(lab.attempt(OWNER, "kage ready --json")[1]))
+    for _ in range(5):  # In a busy guest, the first read of changed settings can time out.
+        ((standby,),) = (view["standbys"] for view in json.loads(lab.attempt(OWNER, "kage ready --json")[1]))
+        if standby["ready"] is not None:
+            break
     assert standby["ready"] is (not standby["shortfalls"])
     problems, notes = (
         {
