@@ -186,11 +186,6 @@ class Site:
             files[f"/usr/lib/systemd/system/{unit.name}"] = unit.read_text()
         self._write_files(node, files)
 
-    @property
-    def can_follow(self) -> bool:
-        """Return whether the product can copy settings by itself, which releases before 0.6.0 cannot."""
-        return "--follow" in self.boxes[OWNER].run("kage", "protect", "--help")
-
     def guided(self, arguments: str) -> Result:
         """Run `kage protect` or `kage unprotect` on the first node, with the substitute for the mirror."""
         return self.run(OWNER, f"PYTHONPATH={self._product} {sys.executable} {_DRIVER} '' {arguments}")

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tests.packaging import build_cache
-from tests.released.checkout import ROOT, VERSIONS
+from tests.released.checkout import PREVIOUS_RELEASE, ROOT, VERSIONS
 from tests.soak import schedule
 from tests.soak.checkers import Limits
 from tests.soak.history import Write
@@ -20,8 +20,7 @@ from tests.soak.hosts import Containers, Guests
 from tests.soak.runner import Runner, Settings
 from tests.support import reset_guard
 
-# Earlier releases have no `kage init`.
-RELEASES = {version: commit for commit, version in VERSIONS.items() if version not in {"0.1.0", "0.2.0"}}
+RELEASES = {VERSIONS[PREVIOUS_RELEASE]: PREVIOUS_RELEASE}
 GUEST_SLOWDOWN = 5.0
 
 
@@ -32,7 +31,7 @@ def _create_parser() -> argparse.ArgumentParser:
     add("--seed", type=int, default=random.randrange(10**6), help="generate the schedule from this seed")
     add("--schedule", help="run these steps instead, such as reboot@standby,switchover+cut-power:2.5")
     add("--guests", action="store_true", help="use virtual machines with a mirror instead of containers")
-    add("--release", choices=RELEASES, help="test a release instead of this source tree")
+    add("--release", choices=RELEASES, help="test the last release instead of this source tree")
     add("--package", type=Path, help="install this Debian package instead of building one")
     add("--slowdown", type=float, help=f"multiply the time limits (default: 1, in guests {GUEST_SLOWDOWN:g})")
     add("--dead-after", type=int, metavar="SECONDS", help="lengthen the cluster's lease on a busy host")
@@ -56,7 +55,6 @@ def main(argv: Sequence[str]) -> int:
         limits=Limits().scaled(options.slowdown or (GUEST_SLOWDOWN if options.guests else 1)),
         duration_s=math.inf if fixed else 3_600 * options.hours,
         dead_after_s=options.dead_after,
-        is_legacy=options.release == "0.3.0",
         keeps_going=options.keep_going,
     )
     print(
@@ -65,7 +63,7 @@ def main(argv: Sequence[str]) -> int:
     reset_guard.cover()
     with (Guests if options.guests else Containers)(package.resolve()) as hosts:
         runner = Runner(hosts, settings)
-        runner.run(fixed or schedule.generate(options.seed, is_legacy=settings.is_legacy))
+        runner.run(fixed or schedule.generate(options.seed))
     writes = sum(bool(write.node) for write in runner.history.select(Write))
     print(
         f"{len(runner.steps)} steps in {runner.history.now() / 60:.1f} minutes, {writes} acknowledged writes"

@@ -20,13 +20,6 @@ SETTINGS, DATABASE_PACKAGE = f"/etc/default/{SERVICE}", "/opt/upgrade.deb"
 INSTALL = f"dpkg --force-unsafe-io --install {PACKAGE}; sync --file-system /"
 CHECK = f"--check http://:{PORT}/"
 PROTECT = f"protect {SERVICE} postgresql --data /var/lib/{SERVICE} --mirror {DISK} {CHECK} --yes"
-# Release 0.3.0 protects one unit at a time, without a directory or a dependency on the database.
-LEGACY_PROTECT = (
-    ("db-02", f"{SERVICE}.service --standby"),
-    ("db-02", "postgresql --standby"),
-    ("db-01", f"postgresql --mirror {DISK}"),
-    ("db-01", f"{SERVICE}.service {CHECK}"),
-)
 WHOLE_APPLICATION = (
     f"[Unit]\nRequires=postgresql.service\n[Service]\nEnvironment=LEDGER=/var/lib/{SERVICE}/ledger"
 )
@@ -65,9 +58,9 @@ echo SSL_CERT_FILE=/etc/pager.pem >/etc/kagemusha/environment
 DESTINATION = f'[notify.pager]\nkind = "webhook"\nurl = "https://{WEBHOOK[0]}:{WEBHOOK[1]}/0"\n'
 
 
-def deploy(hosts: Hosts, certificate: str, *, is_legacy: bool, dead_after_s: int | None) -> None:
+def deploy(hosts: Hosts, certificate: str, *, dead_after_s: int | None) -> None:
     """Form the cluster, add a webhook with the given certificate, and protect the application."""
-    unit = UNIT if is_legacy else UNIT + WHOLE_APPLICATION
+    unit = UNIT + WHOLE_APPLICATION
     files = FILES | {f"/etc/systemd/system/{SERVICE}.service": unit, "/etc/pager.pem": certificate}
 
     def install(node: str) -> None:
@@ -79,17 +72,13 @@ def deploy(hosts: Hosts, certificate: str, *, is_legacy: bool, dead_after_s: int
         list(pool.map(install, NODES))
     print("The packages are installed.", flush=True)
     _form_cluster(hosts)
-    destination = DESTINATION if is_legacy else DESTINATION + 'notices = ["incident"]'
+    destination = DESTINATION + 'notices = ["incident"]'
     timing = f'/^preset/a dead_after = "{dead_after_s}s"' if dead_after_s else ""
     edit = f"(sed '{timing}' /etc/kagemusha/cluster.toml; echo '{destination}') >/root/new.toml"
     hosts.require("db-01", edit)
     _complete(hosts, "db-01", "kage config apply /root/new.toml")
     print("The cluster is formed.", flush=True)
-    if is_legacy:
-        for node, arguments in LEGACY_PROTECT:
-            _complete(hosts, node, f"{hosts.guided_kage} protect {arguments} --hierarchy {SERVICE} --yes")
-    else:
-        _complete(hosts, "db-01", f"{hosts.guided_kage} {PROTECT} --timeout {TIMEOUT_S:.0f}s")
+    _complete(hosts, "db-01", f"{hosts.guided_kage} {PROTECT} --timeout {TIMEOUT_S:.0f}s")
     for node in NODES:
         hosts.require(node, "sync --file-system /")
 

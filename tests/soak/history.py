@@ -109,7 +109,7 @@ class Notice(Event):
 
     text: str
     is_outage: bool
-    incident: str = ""  # Releases before 0.4.0 have no incidents.
+    incident: str = ""  # It is empty for a notification that belongs to no incident.
     is_resolved: bool = False
     is_flapping: bool = False
 

@@ -431,5 +431,5 @@ def enable_source_check(admin: Administrator, node: str) -> None:
 
 OPERATIONS = WORK | DEFECTS | FAULTS
 MOVES = ("switchover", "interrupt-switchover", "maintain-node", "leave-and-reboot")
-# Release 0.3.0 lacks these. They are not mixed with faults, because the service is unprotected meanwhile.
+# These are not mixed with faults, because the service is unprotected meanwhile.
 UNPROTECTING = ("reprotect", "interrupt-reprotect")

@@ -38,7 +38,6 @@ class Settings:
     limits: Limits
     duration_s: float = math.inf  # No step begins after this time.
     dead_after_s: int | None = None
-    is_legacy: bool = False
     keeps_going: bool = False
 
 
@@ -83,7 +82,6 @@ class Runner:
             deploy(
                 self._hosts,
                 webhook.certificate,
-                is_legacy=settings.is_legacy,
                 dead_after_s=settings.dead_after_s,
             )
             stack.enter_context(self._repeat(admin.client.write, self._interval_s))

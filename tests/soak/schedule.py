@@ -45,7 +45,7 @@ def _parse_action(text: str) -> Action:
     return Action(match[1], match[2] or "owner", float(match[3] or 0))
 
 
-def generate(seed: int, *, is_legacy: bool = False) -> Iterator[Step]:
+def generate(seed: int) -> Iterator[Step]:
     """Yield the endless schedule of a seed. Every operation of a kind occurs before any is repeated."""
     rng = random.Random(seed)
 
@@ -54,7 +54,7 @@ def generate(seed: int, *, is_legacy: bool = False) -> Iterator[Step]:
             for name in rng.sample(names, len(names)):
                 yield Action(name, rng.choice(("owner", "owner", "standby")))
 
-    work = deal([name for name in WORK if not (is_legacy and name in UNPROTECTING)])
+    work = deal(list(WORK))
     defects, faults = deal(list(DEFECTS)), deal(list(FAULTS))
     damages, moves = deal(list(DAMAGES)), deal(list(MOVES))
     while True:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from tests.apps import damages
 from tests.apps.damage_trial import try_damage
@@ -34,7 +34,6 @@ def run_month(site: Site, services: Sequence[Service], reports: Mapping[str, Rep
     """Set up the cluster, and record the verdicts of all applications. Raise an error if the setup fails."""
     hierarchies = [Hierarchy(site, service, reports[service.name]) for service in services]
     containers.start(site, services)
-    plan = replace(plan, follows=plan.follows and site.can_follow)
     candidates = _own_candidates(hierarchies) if plan.damages else {}
     pool = ThreadPoolExecutor(len(services))
     try:
