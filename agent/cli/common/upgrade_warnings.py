@@ -1,7 +1,7 @@
 """The changelog's required actions, and the detection of those that apply to a cluster.
 
-`REQUIRED_ACTIONS` has an entry for each row under "Action required" or "Recommended checks" in CHANGELOG.md
-from the oldest supported release on. An action applies only to an upgrade that crosses its release, so its
+`REQUIRED_ACTIONS` has an entry for each row directly under "Action required" in CHANGELOG.md, for the
+releases after the oldest supported one. An action applies only to an upgrade that crosses its release, so its
 warning ends with that upgrade.
 """
 
@@ -41,7 +41,6 @@ class RequiredAction:
     condition: str  # The row's first cell, without the targets of its links.
     detector: Callable[[Config], Iterable[Finding]]
     is_due_afterwards: bool = False  # Whether it is due once every node is upgraded, instead of before.
-    is_advice: bool = False  # Whether the upgrade works without it.
 
     def find(self, config: Config) -> list[Finding]:
         """Return the distinct findings of the detector."""
@@ -128,22 +127,6 @@ def _of_kit(config: Config, kit: str, matches: Callable[[Any], object]) -> list[
     )
 
 
-def _mirrors_at_boot(config: Config) -> Iterator[Finding]:
-    return _finding(
-        _resources(config, lambda resource: resource.kit == "mirror"),
-        "on Debian and Ubuntu, the initramfs may let mdadm take the disk of {} at boot",
-        "run `kage doctor` on each of its nodes, and then any command that it prints for the initramfs",
-    )
-
-
-def _repaired_replicas(config: Config) -> Iterator[Finding]:
-    return _finding(
-        _resources(config, lambda resource: resource.kit == "mirror"),
-        "in an earlier release, `kage mirror full-resync` may have had no effect on {}",
-        "if you have repaired a replica with that command, run `kage mirror verify TAG`",
-    )
-
-
 def _readded_replicas(config: Config) -> Iterator[Finding]:
     return _finding(
         _resources(config, lambda resource: resource.kit == "mirror" and READD_RULE.exists()),
@@ -168,20 +151,9 @@ def _linked_exports(config: Config) -> Iterator[Finding]:
     )
 
 
-_V7 = (0, 7, 0)
 _V8 = (0, 8, 0)
 
 REQUIRED_ACTIONS = (
-    RequiredAction(
-        _V7, "A mirror on Debian or Ubuntu", _mirrors_at_boot, is_due_afterwards=True, is_advice=True
-    ),
-    RequiredAction(
-        _V7,
-        "A replica that you have repaired with `kage mirror full-resync`",
-        _repaired_replicas,
-        is_due_afterwards=True,
-        is_advice=True,
-    ),
     RequiredAction(
         _V8,
         "A database whose socket, PID file or statistics are in a directory that its user cannot create",

@@ -111,7 +111,7 @@ def _upgrade_warnings(status: StatusReport, active: ConfigReport, package: str) 
         lines.append(f"Changed behaviour: {_describe(finding)}")
     for action in sorted(actions, key=lambda action: action.is_due_afterwards):
         when = "After every node has" if action.is_due_afterwards else "Before you install"
-        heading = f"{when} {format_release(action.release)}{' (advice)' if action.is_advice else ''}"
+        heading = f"{when} {format_release(action.release)}"
         lines += [f"{heading}: {_describe(finding)}" for finding in action.find(config)]
     return lines
 

@@ -19,7 +19,7 @@ from tests.support.capabilities import needs
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[3]
-CHANGELOG = (ROOT / "CHANGELOG.md").read_text() + (ROOT / "docs/reference/earlier-releases.md").read_text()
+CHANGELOG = (ROOT / "CHANGELOG.md").read_text()
 BASE = """
 [cluster]
 name = "garoon"
@@ -37,27 +37,24 @@ MIRROR = {"kit": "mirror", "name": "data", "port": 10809, "disk": "/dev/sdb"}
 
 
 def changelog_rows():
-    """Yield the release, the condition, the timing and the urgency of each action of a supported release."""
+    """Yield the release, the condition and the timing of each action of a supported release."""
     for version, section in re.findall(r"(?ms)^## (\d\S+)(.*?)(?=^## |\Z)", CHANGELOG):
-        actions = re.search(r"(?ms)^### (Action required|Recommended checks)$(.*?)(?=^#|\Z)", section)
-        if actions is None or parse_release(version) < OLDEST_SUPPORTED_RELEASE:
+        actions = re.search(r"(?ms)^### Action required$(.*?)(?=^#|\Z)", section)
+        if actions is None or parse_release(version) <= OLDEST_SUPPORTED_RELEASE:
             continue
         is_afterwards = False
-        for line in filter(None, actions[2].splitlines()):
+        for line in filter(None, actions[1].splitlines()):
             if not line.startswith("|"):
                 assert line in {"Before you install the package:", "After you have upgraded every node:"}
                 is_afterwards = line.startswith("After")
             elif not line.startswith(("| If you have |", "|---")):
                 condition = re.sub(r"\[(.*?)\]\(.*?\)", r"\1", line.split(" | ")[0].removeprefix("| "))
-                yield parse_release(version), condition, is_afterwards, actions[1] != "Action required"
+                yield parse_release(version), condition, is_afterwards
 
 
 def test_every_required_action_has_detector():
     rows = set(changelog_rows())
-    entries = {
-        (action.release, action.condition, action.is_due_afterwards, action.is_advice)
-        for action in REQUIRED_ACTIONS
-    }
+    entries = {(action.release, action.condition, action.is_due_afterwards) for action in REQUIRED_ACTIONS}
     assert not rows - entries, "Add these rows to REQUIRED_ACTIONS in agent/cli/common/upgrade_warnings.py."
     assert not entries - rows, "The changelog lacks these."
 
@@ -93,13 +90,6 @@ def test_plan_previews_the_behaviour_of_a_hierarchy_without_the_newest_defaults(
 def test_plan_names_only_the_mirror_with_fast_resync(plan):
     assert re.search("fast_resync .* shop will resync .*convert", plan(MIRROR | {"fast_resync": True}))
     assert "fast_resync" not in plan(MIRROR)
-
-
-@pytest.mark.parametrize("check", ["initramfs.*kage doctor", "full-resync.*kage mirror verify"])
-def test_plan_advises_the_checks_of_0_7_0_only_for_a_mirror(plan, check):
-    advice = rf"After every node has 0.7.0 \(advice\): .*{check}"
-    assert re.search(advice, plan(MIRROR, ("0.6.0", "0.6.0"), "0.7.0"))
-    assert not re.search(advice, plan(UNIT, ("0.6.0", "0.6.0"), "0.7.0"))
 
 
 @pytest.mark.parametrize(
