@@ -76,6 +76,7 @@ REFUSE_LABEL = f"(constrain (process (setsockcreate)) (neq t1 {AGENT_TYPE}))"
 FIND_RELAYS = "pgrep --full 'mirror/rela[y]'"
 DENIAL = DENIAL_REASON.partition("; see ")[0]  # The path of the manual depends on the installation.
 RECONNECTED = "reconnected to the disk server"
+RESYNCED = "is in sync again"
 
 
 class StableGuest(EnforcingGuest):
@@ -116,8 +117,19 @@ class Cluster(EnforcingInstances):
     def reconnect(self):
         """End the connection on the target, and wait until the source has replaced it."""
         before = self.count_logged(RECONNECTED)
+        for _ in range(3):  # If a busy target answers too late, the source resyncs it instead.
+            self._end_connection()
+            if self.count_logged(RECONNECTED) > before:
+                return
+        pytest.fail("the source has not reconnected")
+
+    def _end_connection(self):
+        def count_returns():
+            return self.count_logged(RECONNECTED) + self.count_logged(RESYNCED)
+
+        before = count_returns()
         self.guests[TARGET].run("kill", "-KILL", *live_pids(self.guests[TARGET], CONNECTION_NAME))
-        self.wait(lambda: self.count_logged(RECONNECTED) > before, "the leg is reconnected")
+        self.wait(lambda: count_returns() > before, "the leg has returned")
         self.wait_leg("in-sync")
 
     def uses_relay(self):

@@ -90,6 +90,13 @@ SLICES: dict[str, tuple[str, ...]] = {
     "mirror-disks": _lab("mirror_disks", "mirror_convert"),
     "leftover-recording": _lab("mirror_leftover_recording"),
     "mirror-handover": _lab("mirror_handover"),
+    "fine-cuts": ("lab/test_mirror_fine.py::*power_cut",),
+    "fine-resyncs": ("lab/test_mirror_fine.py::*resync",),
+    "fine-other": _lab("mirror_fine"),
+    "mirror-udev": _lab("mirror_udev"),
+    "mirror-new": _lab("mirror_new", "mirror_resume"),
+    "mirror-stops": _lab("mirror_failed_stop", "mirror_hung_target"),
+    "restored-volumes": _lab("mirror_restored_volumes"),
     "mirror-other": _lab("mirror_*"),
     "backups": _lab("restore", "backup_schedule"),
     "lab-other": ("lab/",),
@@ -98,7 +105,10 @@ SLICES: dict[str, tuple[str, ...]] = {
 # These slices test the kernel as much as the product, so QEMU runs them on the kernel of EC2 instances.
 ON_EC2_KERNEL = ("md", "mirror", "mirror-disks", "nfs", "writer-cuts-1")
 # These depend on the version of md, but not on the kernel's build. All others use the newest User-Mode Linux.
-ON_STABLE_UML = ("mirror-other", "mirror-transport", "writer-cuts-2", "cluster-cuts-1")
+ON_STABLE_UML = (
+    *("fine-cuts", "fine-resyncs", "fine-other", "mirror-udev", "mirror-new", "mirror-stops"),
+    *("restored-volumes", "mirror-other", "mirror-transport", "writer-cuts-2", "cluster-cuts-1"),
+)
 
 
 def build_environment(name: str) -> dict[str, str]:
