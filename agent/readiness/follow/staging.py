@@ -102,8 +102,8 @@ class Journal:
             for path, source in sources.items()
         ]
         files.sort(key=lambda file: copy_rank(file.after, file.before))
-        stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-        backup = self._backups / f"{stamp}-{time.time_ns() % 10**9:09}"
+        seconds, nanoseconds = divmod(time.time_ns(), 10**9)
+        backup = self._backups / f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime(seconds))}-{nanoseconds:09}"
         staged = StagedSet(owner, str(backup), files)
         replace_file(self._prepared, msgspec.json.encode(staged))
         for directory in (self._backups.parent.parent, self._backups.parent, self._backups, backup):
