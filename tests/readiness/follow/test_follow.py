@@ -305,6 +305,8 @@ async def test_link_without_its_target_prevents_the_whole_set(standby):
 @on_loop
 async def test_only_the_latest_previous_versions_are_kept(standby, monkeypatch):
     monkeypatch.setattr(staging, "MAX_BACKUPS", 2)
+    convert = staging.time.gmtime
+    monkeypatch.setattr(staging.time, "gmtime", lambda seconds=1: convert(seconds))  # Its own clock can lag.
     for text, now_ns in zip("123", (1_999_000_000, 2_000_000_000, 2_001_000_000), strict=True):
         monkeypatch.setattr(staging.time, "time_ns", lambda now_ns=now_ns: now_ns)  # A second ends.
         (standby.etc / "main.conf").write_text(text)
