@@ -282,7 +282,7 @@ def test_previous_release_takes_over_and_replaces_agent_without_losing_writes():
 def test_conversion_survives_faults_at_each_step():
     with fine_mirror() as rig:
         rig.heat()
-        assert "do not downgrade" in rebuild(rig, "coarse")
+        assert "chunks of 64 KiB" in rebuild(rig, "coarse")
         rig.switch_over()
         rig.check_rejoin()
         assert not rig.bitmap()["wrapped"]
