@@ -27,14 +27,14 @@ def run(cluster: MirroredCluster, node: str, script: str) -> str:
 
 
 def test_guide_waits_for_resyncs_but_shutdown_does_not(cluster: MirroredCluster) -> None:
-    leave, update, wait = commands("Reboot one node at a time")
+    leave, update, reboot, wait = commands("Reboot one node at a time")
     start_full_resync(cluster, FIRST, SECOND, 30)
     run(cluster, FIRST, leave)
     cluster.wait_in_service(SECOND, WAIT_TIMEOUT_S)
     cluster.wait_in_sync(SECOND)
 
     start_full_resync(cluster, SECOND, FIRST, 30)
-    assert run(cluster, FIRST, update).endswith("systemctl reboot\n")
+    assert run(cluster, FIRST, update + reboot).endswith("systemctl reboot\n")
     assert sorted(cluster.hierarchy(SECOND).in_sync) == list(NODES)
     cluster.power_cut(FIRST)
     cluster.start(FIRST)
