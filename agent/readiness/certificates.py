@@ -108,11 +108,15 @@ def _imminent_expiry(path: Path) -> datetime | None:
         return None
     if others and all(root.issuer == root.subject for root in (leaf, *others)):
         return None  # A bundle of trusted roots stays useful when one of them expires.
-    first = min(leaf, _find_intermediate(leaf, others) or leaf, key=_EXPIRY)
-    expiry = first.not_valid_after_utc
+    chain = (leaf, _find_intermediate(leaf, others) or leaf)
+    return min(map(_EXPIRY, filter(_is_overdue, chain)), default=None)
+
+
+def _is_overdue(certificate: Certificate) -> bool:
+    expiry = certificate.not_valid_after_utc
     # An ACME client renews a short-lived certificate when a third of its lifetime remains.
-    margin = min(timedelta(days=CERTIFICATE_WARNING_DAYS), (expiry - first.not_valid_before_utc) / 4)
-    return expiry if expiry - datetime.now(UTC) < margin else None
+    margin = min(timedelta(days=CERTIFICATE_WARNING_DAYS), (expiry - certificate.not_valid_before_utc) / 4)
+    return expiry - datetime.now(UTC) < margin
 
 
 def _find_intermediate(leaf: Certificate, others: Sequence[Certificate]) -> Certificate | None:
@@ -128,7 +132,9 @@ def _find_intermediate(leaf: Certificate, others: Sequence[Certificate]) -> Cert
         )
         if any(constraint.ca for constraint in constraints):
             return None
-        issuers = [other for other in others if other.subject == leaf.issuer != other.issuer]
+        issuers = [other for other in others if other.subject == leaf.issuer]
+        if any(issuer.issuer == issuer.subject for issuer in issuers):
+            return None  # The clients have their own copy of a root.
     except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
         return None  # The names and the extensions are parsed only on access.
     return max(issuers, key=_EXPIRY, default=None)

@@ -67,6 +67,9 @@ async def test_certificate_is_reported_from_its_last_days_until_it_is_renewed(
         pytest.param([(900, -1, "issuer", "root"), (5, 900, "issuer", "root")], False, id="renewed issuer"),
         pytest.param([(5, 900, "issuer", "root"), (900, -1, "root", "old")], False, id="cross-signed root"),
         pytest.param([(900, -1, "issuer", "issuer")], False, id="root that the clients have themselves"),
+        pytest.param(
+            [(5, 900, "issuer", "issuer"), (900, -1, "issuer", "old")], False, id="root as the issuer"
+        ),
     ],
 )
 @on_loop
@@ -81,6 +84,17 @@ async def test_valid_certificate_is_reported_only_if_its_intermediate_expires(
     ).check()
     until = f"{datetime.now(UTC) + timedelta(days=365):%Y-%m-%d}"
     assert [until not in in_english(item.text) for item in conditions.active()] == [True] * is_reported
+
+
+@on_loop
+async def test_short_lived_intermediate_does_not_hide_an_expiring_certificate(tmp_path: Path) -> None:
+    path, conditions = tmp_path / "chain.pem", make_conditions()
+    path.write_bytes(pem(355, 10, "shop", "issuer") + pem(11, 9, "issuer", "root"))
+    config = make_config(console=SimpleNamespace(table=SimpleNamespace(certificate=str(path))))
+    await CertificateMonitor(
+        make_context("a", config, conditions=conditions), lambda _: Scope(), lambda _: ComparedList()
+    ).check()
+    assert len(conditions.active()) == 1
 
 
 @on_loop
