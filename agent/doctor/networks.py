@@ -78,10 +78,7 @@ def check_security_groups(config: Config, cloud: Cloud) -> Iterator[DoctorVerdic
         allowed_count += not blockers
         yield from blockers
     if allowed_count:
-        yield ok(
-            f"the security groups allow {allowed_count} required traffic flows between the nodes "
-            "(heartbeats, messages, mirrors)"
-        )
+        yield ok(f"the security groups allow {allowed_count} required traffic flows between the nodes")
 
 
 def find_blocked_flows(

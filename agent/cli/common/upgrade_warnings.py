@@ -100,6 +100,11 @@ def find_behaviour_changes(
         "set `state` to a directory outside the exports, which restarts the NFS server",
     )
     yield from _finding(
+        config.affinity_ports(),
+        "on AWS, the cluster will be degraded if the security groups block the `peer_port` of {}",
+        "allow that TCP port between the nodes, as the new `kage aws setup` and Terraform module do",
+    )
+    yield from _finding(
         _of_kit(config, "mirror", lambda mirror: mirror.fast_resync),
         "fast_resync loses its effect, so {} will resync whole chunks if its bitmap is coarse. The package "
         "refuses to install while the writes for an absent target are being recorded",

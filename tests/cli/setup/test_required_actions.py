@@ -144,3 +144,11 @@ def test_plan_names_nfs_state_only_inside_writable_export(plan):
     assert "clients can change the `state`" in plan(server, ("0.7.0", "0.7.0"), "0.8.0")
     outside = {**server, "state": "/srv/state"}
     assert "clients can change the `state`" not in plan(outside, ("0.7.0", "0.7.0"), "0.8.0")
+
+
+@pytest.mark.parametrize(("affinity", "is_named"), [("client", True), ("active", False)])
+def test_plan_names_the_port_of_shared_affinity(plan, monkeypatch, affinity, is_named):
+    pool = f'[pool.web]\nmembers = ["10.0.1.9:80"]\naffinity = "{affinity}"\n'
+    monkeypatch.setitem(globals(), "BASE", BASE + pool)
+    output = plan({"kit": "haproxy", "listen": ["10.1.0.10:80"], "pool": "web"})
+    assert ("`peer_port` of shop" in output) == is_named
