@@ -151,6 +151,8 @@ class RecentEvents:
                 if is_own:
                     self.has_rebooted, self._is_departing = self._is_departing or was_drill, False
                     self._previous_end = since
+                    if not (self._same_boot or self.has_rebooted):
+                        self.moving.clear()  # A planned move does not excuse the crash that has ended it.
                 if was_drill or (is_own and self.has_rebooted):
                     self.planned_time = max(self.planned_time, event.time)
 

@@ -30,6 +30,25 @@ def test_switchover_that_overruns_has_not_failed_over(pager):
     assert "app is back on b after N s (" in pager.lines[1]
 
 
+@pytest.mark.parametrize("is_power_cut", [True, False])
+@pytest.mark.parametrize("after_s", [2, 6], ids=["stopping", "starting"])
+def test_switchover_excuses_a_restart_of_all_agents_but_no_power_cut(pager, after_s, is_power_cut):
+    async def scenario(cluster):
+        await cluster["a"].kage("switchover", "app", "--timeout", f"{after_s}s")
+        assert not cluster["b"].notices("in-service")
+        for name in "ab":
+            if is_power_cut:
+                cluster[name].power_off()
+            else:
+                await cluster[name].stop_agent()
+        await asyncio.sleep(20)
+        for name in "ab":
+            (cluster[name].boot if is_power_cut else cluster[name].start_agent)()
+
+    run(scenario, cluster_toml(preset="conservative", stop="4s", start="4s"))
+    assert pager.states == ["outage/1 open", "outage/1 resolved"] * is_power_cut
+
+
 def test_failover_that_a_switchover_follows_at_once_has_failed_over(pager):
     async def scenario(cluster):
         cluster["a"].power_off()
