@@ -102,6 +102,7 @@ def _lacks_votes(cluster: Cluster, node: str) -> bool:
 
 
 def test_takeover_soon_after_healed_partition_succeeds_at_first_attempt(cluster: Cluster) -> None:
+    cluster.wait_arbiter_idle()  # Just after the start, the mock is busy, and the owner will need it at once.
     cluster.network.partition(*NODES)
     cluster.wait_until(lambda: _lacks_votes(cluster, "db-02"), TIMEOUT_S, "db-02 finds no majority")
     cluster.network.heal()
