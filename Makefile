@@ -138,18 +138,18 @@ lab-stock: lab setup-stock # Build Debian's images for EC2, with their own kerne
 
 providers: ## Fetch both major versions of Terraform's AWS provider (2 GB)
 	for major in 5 6; do \
-		test -d build/providers/$$major/plugins || micromamba create --yes --quiet --prefix build/providers/$$major \
+		test -d build/providers/$$major/plugins || micromamba create --yes --quiet --prefix "$(CURDIR)/build/providers/$$major" \
 			--override-channels --channel conda-forge --no-deps terraform-provider-aws=$$major || exit 1; \
 	done
 
 mysql: ## Fetch MySQL 8.0 and 8.4 from conda-forge (600 MB)
 	for version in 8.0 8.4; do \
-		test -x build/mysql/$$version/bin/mysqld || micromamba create --yes --quiet --prefix build/mysql/$$version \
+		test -x build/mysql/$$version/bin/mysqld || micromamba create --yes --quiet --prefix "$(CURDIR)/build/mysql/$$version" \
 			--override-channels --channel conda-forge mysql-server=$$version mysql-client=$$version || exit 1; \
 	done
 
 postgresql: ## Fetch PostgreSQL 16 from conda-forge, for the test of a major upgrade
-	test -x build/postgresql/16/bin/postgres || micromamba create --yes --quiet --prefix build/postgresql/16 \
+	test -x build/postgresql/16/bin/postgres || micromamba create --yes --quiet --prefix "$(CURDIR)/build/postgresql/16" \
 		--override-channels --channel conda-forge postgresql=16
 
 python: # Fetch PYTHON_VERSION from conda-forge.
