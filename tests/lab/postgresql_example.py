@@ -46,7 +46,7 @@ def adapt_to_lab(text: str, lab: Instances) -> str:
     text = re.sub(r'"/dev/disk/by-id/[^"]*"', f'"{DISK}"', text)
     tables = ", ".join(f'"{table}"' for table in lab.world.route_tables)
     text = re.sub(r'"rtb-[^]]*', tables, text)
-    text = re.sub(r'"[^"]*\.amazonaws\.com:443"', f'"{cloud.ADDRESS}:{cloud.PORT}"', text)
+    text = re.sub(r'"[^"]*\.amazonaws\.com:443"[^]]*', f'"{cloud.ADDRESS}:{cloud.PORT}"', text)
     for original, replacement in REPLACEMENTS.items():
         text = text.replace(original, replacement)
     return text
