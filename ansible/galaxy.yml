@@ -1,7 +1,7 @@
 ---
 namespace: kagemusha
 name: cluster
-version: 0.8.0
+version: 0.9.0-dev
 description: Install, configure and patch Kagemusha high-availability clusters.
 readme: README.md
 authors:

@@ -12,7 +12,7 @@ import subprocess
 from pathlib import Path
 
 # The next release, followed by ".dev" in every commit but that of the release itself.
-VERSION = "0.8.0"
+VERSION = "0.9.0.dev"
 _ROOT = Path(__file__).parents[1]
 _HASH_LENGTH = 8  # Heartbeats limit the whole version to 40 characters.
 

@@ -28,6 +28,7 @@ RELEASED_VERSIONS: dict[tuple[int, ...], int] = {
     (0, 5): 5,
     (0, 6): 6,
     (0, 7): 7,
+    (0, 8): 8,
 }
 
 

@@ -38,7 +38,7 @@ from agent.core.messages import (
 )
 
 FIRST_VERSION = 1  # the version of a heartbeat that announces none
-CURRENT_VERSION = 8  # the version of this agent
+CURRENT_VERSION = 9  # the version of this agent
 OLDEST_SUPPORTED_VERSION = 7  # the version of the previous release, the only other one that a cluster may mix
 OUTPUT_VERSION = 8  # the first version that keeps output out of its sentences (`agent.core.text.output`)
 DECLARED_FILES_VERSION = 8  # the first version that compares the files that units declare (`OwnerNeeds`)

@@ -22,6 +22,7 @@ VERSIONS = {
     "f90a3c59": "0.5.0",
     "439d0f86": "0.6.0",
     "298fcbfc": "0.7.0",
+    "1bcba9c9": "0.8.0",
 }
 RELEASED = tuple(VERSIONS)
 # A cluster may mix this release with the current code. The earlier ones have recordings of stored data only.
