@@ -8,8 +8,6 @@ msgspec also raises built-in exceptions for text that is not UTF-8, and for exce
 raise `msgspec.DecodeError` for every invalid input.
 """
 
-from __future__ import annotations
-
 import threading
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Build the wheel, the Debian package and the RPM from this source tree."""
 
-from __future__ import annotations
-
 import argparse
 import platform
 import re

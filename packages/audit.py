@@ -4,8 +4,6 @@ An audit that cannot reach the advisories must not pass. The audit therefore fir
 a known vulnerability is reported as vulnerable.
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Build the Debian package from a staged file tree with dpkg-deb."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

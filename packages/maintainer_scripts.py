@@ -1,7 +1,5 @@
 """Assemble the maintainer scripts of the Debian package and the RPM from the parts in `scripts`."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 

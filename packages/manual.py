@@ -1,7 +1,5 @@
 """Generate the manual page kage(1) from the command-line parser."""
 
-from __future__ import annotations
-
 from argparse import Action
 from collections.abc import Iterable, Iterator
 

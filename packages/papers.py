@@ -1,7 +1,5 @@
 """Write the metadata of a release: the SBOM, the checksum file and its optional signature."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Build the RPM from a staged file tree with rpmbuild."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from tempfile import TemporaryDirectory

@@ -1,7 +1,5 @@
 """The target platform of a package, version conversion for dpkg and rpm, and a runner for build tools."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

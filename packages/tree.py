@@ -7,8 +7,6 @@ Invariants:
 - File modes and timestamps are fixed, so the packages depend only on the commit and the lock file.
 """
 
-from __future__ import annotations
-
 import gzip
 import os
 import shutil

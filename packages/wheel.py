@@ -1,7 +1,5 @@
 """Build the wheel and the source archive reproducibly: the same commit always gives the same bytes."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

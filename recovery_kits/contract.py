@@ -13,14 +13,12 @@ Invariants that every kit must maintain:
   loop.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
-from typing import Any, ClassVar, Generic, Literal, TypeVar
+from typing import Any, ClassVar, Literal
 
 from agent.core.enums import Health, Holds
 from agent.core.ids import FOREVER
@@ -97,7 +95,6 @@ __all__ = [  # Kit authors import all of these names from this module.
     "read_output",
 ]
 
-P = TypeVar("P")
 # The AWS services that an `Aws` session can call, by their botocore names.
 Service = Literal[
     "ec2", "route53", "elbv2", "autoscaling", "dynamodb", "s3", "sts", "sns", "ses", "cloudwatch"
@@ -119,7 +116,7 @@ class Permission:
     conditions: Mapping[str, Mapping[str, str | tuple[str, ...]]] = field(default_factory=dict)
 
 
-class Kit(ABC, Generic[P]):
+class Kit[P](ABC):
     """The base class of recovery kits. An instance manages one resource on the local node.
 
     A subclass sets `kind`, `summary` and `Parameters`, and implements `restore`, `remove` and `quick_check`.

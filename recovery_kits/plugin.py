@@ -6,8 +6,6 @@ pytest loads this plugin in every environment where Kagemusha is installed, so i
 unless these options are given.
 """
 
-from __future__ import annotations
-
 import pkgutil
 from pathlib import Path
 from types import ModuleType

@@ -12,8 +12,6 @@ Kits are imported on first use, so an agent loads only those that it needs. A ki
 treated as absent, and the reason is logged and recorded in `KitRegistry.broken`.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 from collections.abc import Iterator, Mapping

@@ -11,8 +11,6 @@ pytest then runs each contract test against the real resource. Every action uses
 it would after an agent restart. Override the `run` fixture to replace real commands with a fake.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import inspect
@@ -26,7 +24,7 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 import pytest
 
@@ -37,8 +35,6 @@ from agent.core.enums import Health
 from agent.process.runner import Runner
 from recovery_kits.contract import Check, CommandFailed, Kit, KitError, Run, Site, Tools
 from recovery_kits.registry import kits
-
-T = TypeVar("T")
 
 HELD_MOST_S = 0.05  # the longest that an action may block the event loop, which delays heartbeats
 MEASURED = 5  # the maximum number of measurements; the lowest counts, because load on the host only adds time
@@ -234,7 +230,7 @@ class KitContract:
                 faulty = Faulty(run, at, error, after=late)
                 try:
                     subject.act(action, faulty)
-                except (KitError, asyncio.CancelledError):
+                except KitError, asyncio.CancelledError:
                     subject.act(action)
                 subject.require(health, f"{action}, with a fault injected into command {at},")
                 if faulty.count <= at:
@@ -317,7 +313,7 @@ def contract_of(kit: object, example: Path | None) -> type[KitContract]:
     return Given
 
 
-def _to_loopback_only(connect: Callable[[socket.socket, Any], T]) -> Callable[[socket.socket, Any], T]:
+def _to_loopback_only[T](connect: Callable[[socket.socket, Any], T]) -> Callable[[socket.socket, Any], T]:
     def guarded(self: socket.socket, address: Any) -> T:
         if self.family in {socket.AF_INET, socket.AF_INET6} and not re.fullmatch(_LOOPBACK, address[0]):
             raise OSError(

@@ -12,8 +12,6 @@ Invariants:
 This script runs before anything is installed, so it uses only the standard library.
 """
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import fcntl
@@ -346,7 +344,7 @@ def read_manifest(venv: Path) -> Manifest:
         return Manifest(**json.loads((venv / MANIFEST_FILE).read_text()))
     except FileNotFoundError:
         return Manifest()
-    except (TypeError, ValueError):  # The file is truncated, or another version of this script wrote it.
+    except TypeError, ValueError:  # The file is truncated, or another version of this script wrote it.
         return Manifest(whole=False)
 
 

@@ -1,7 +1,5 @@
 """Process-wide setup and pytest hooks that apply to every test."""
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import os

@@ -1,7 +1,5 @@
 """Checks the product's imports against the package layers, and tests the checks themselves."""
 
-from __future__ import annotations
-
 import ast
 import re
 import sys

@@ -1,7 +1,5 @@
 """Tests that the product's first decoding of a type is safe in several threads at once."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -4,8 +4,6 @@ Links must resolve, and the AWS CLI commands and tests that a page mentions must
 be up to date, and each alarm must have a section.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ A message can be reworded or translated, so whatever a program must recognize ha
 field. Only `agent.core.text.legacy_text` reads sentences, because earlier releases have stored nothing else.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

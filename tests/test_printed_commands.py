@@ -1,7 +1,5 @@
 """Tests that the commands which messages suggest quote their paths and other free-form values."""
 
-from __future__ import annotations
-
 import ast
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Tests the places outside the database kits at which root handles a path that a user can replace."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -5,15 +5,13 @@ Methods raise `ApiError` if the agent responds with an error, and `Unreachable` 
 A command that the agent declines raises nothing: it returns an `AnswerReport` with `accepted=False`.
 """
 
-from __future__ import annotations
-
 import copy
 import http.client
 import socket
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 from urllib.parse import quote, urlencode
 
 import msgspec
@@ -61,7 +59,6 @@ from agent.system.withholding import Withheld, find_withheld
 if TYPE_CHECKING:
     from agent.api.requests.follow import Preview, PreviewRequest
 
-T = TypeVar("T")
 
 TIMEOUT_S = 15.0  # Longer than the server's request timeout, so that the server's error arrives first.
 TARGET_CHECK_S = 60.0  # the additional time for a request that checks a node's access to AWS
@@ -517,10 +514,10 @@ class AgentClient:
             raise self._response_error(status, data)
         return data.decode(errors="replace")
 
-    def _get(self, target: str, report: type[T]) -> T:
+    def _get[T](self, target: str, report: type[T]) -> T:
         return self._request("GET", target, None, report)
 
-    def _request(self, method: str, target: str, body: bytes | None, report: type[T]) -> T:
+    def _request[T](self, method: str, target: str, body: bytes | None, report: type[T]) -> T:
         status, data = self._exchange(method, target, body)
         if status != 200:
             raise self._response_error(status, data)
@@ -540,7 +537,7 @@ class AgentClient:
         client._timeout_s += checks * TARGET_CHECK_S  # noqa: SLF001
         return client
 
-    def _post_command(self, target: str, body: bytes | None, report_type: type[T]) -> T:
+    def _post_command[T](self, target: str, body: bytes | None, report_type: type[T]) -> T:
         status, data = self._exchange("POST", target, body)
         # A 409 response also carries an `AnswerReport`, with the reason for the rejection.
         if status not in (200, 409):
@@ -610,7 +607,7 @@ class AgentClient:
             )
         try:
             body = decode_json(data, type=_ErrorBody)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             return self._protocol_error(f"HTTP {status}")
         # This suffix means that the route does not exist. An unknown object name has a different message.
         if status == 404 and body.error.endswith(": Not Found"):
@@ -621,7 +618,7 @@ class AgentClient:
             )
         return (AgentTimeoutError if status == 504 else ApiError)(body.error, body.hint)
 
-    def _decode(self, data: bytes, report: type[T]) -> T:
+    def _decode[T](self, data: bytes, report: type[T]) -> T:
         try:
             return decode_json(data, type=report)
         except (msgspec.DecodeError, UnicodeDecodeError) as exc:

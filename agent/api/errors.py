@@ -1,7 +1,5 @@
 """Exceptions raised by the API client. Each carries a message and a hint about the next step."""
 
-from __future__ import annotations
-
 
 class ApiError(Exception):
     """An error response from the agent.

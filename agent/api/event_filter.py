@@ -5,8 +5,6 @@ Invariants:
 - Events of different nodes are merged by wall-clock time.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate

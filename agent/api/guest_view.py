@@ -9,8 +9,6 @@ Invariants:
 - A guest learns neither the diagnosed cause of a fault nor the path of a filesystem, disk or file.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Set as AbstractSet
 from typing import Any

@@ -1,7 +1,5 @@
 """Queries on a status report: find a hierarchy by its name or a resource tag, and test its state."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from agent.api.errors import ApiError

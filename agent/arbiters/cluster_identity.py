@@ -19,8 +19,6 @@ Invariants:
 - Fingerprints contain no secrets. Key IDs are also sent in plain text in every heartbeat.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
@@ -199,5 +197,5 @@ def decode_fingerprints(content: bytes) -> Fingerprints:
     """
     try:
         return decode_json(content, type=Fingerprints)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         return Fingerprints()

@@ -11,8 +11,6 @@ Every record has a unique nonce, so a writer that reads back its own nonce knows
 Without the nonce, a node whose response was lost would see its own write as a conflict with another node.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress

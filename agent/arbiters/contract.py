@@ -12,8 +12,6 @@ A write that timed out may still be applied at any later time. This is safe beca
 and can replace only the version that its writer had read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import NewType, Protocol

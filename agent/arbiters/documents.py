@@ -10,8 +10,6 @@ cases:
 - The voter list has changed. A reader of format 1 would not notice that its node is no longer a voter.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from agent.arbiters.contract import Record

@@ -9,8 +9,6 @@ evaluates write conditions independently.
 Source: the DynamoDB developer guide, "Condition expressions" and "Read consistency".
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Creation of an arbiter from its configuration, and the IAM permissions that the arbiter needs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from agent.arbiters.conditional import MAX_REQUESTS, PROBE_DOCUMENT, WRITE_SHARE, ConditionalArbiter

@@ -1,18 +1,13 @@
 """Hedged requests: wait for a slow request, and meanwhile send others in case it was lost."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from agent.aws.errors import AwsError
 
-T = TypeVar("T")
-U = TypeVar("U")
 
-
-async def hedge(
+async def hedge[T, U](
     request: Coroutine[Any, Any, T], backup: Callable[[], Coroutine[Any, Any, U]], interval_s: float
 ) -> T | U:
     """Await `request`, start a `backup` request after each `interval_s`, and return the first result.

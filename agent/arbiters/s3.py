@@ -6,8 +6,6 @@ Source: the S3 user guide, "How to prevent object overwrites with conditional wr
 If-Match, and the responses 412, 409 and 404) and "Amazon S3 data consistency model".
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from agent.arbiters.contract import Version

@@ -1,7 +1,5 @@
 """The interface of an arbiter's storage backend. `ConditionalArbiter` builds an arbiter on any such store."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from agent.arbiters.contract import Version

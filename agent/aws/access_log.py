@@ -3,8 +3,6 @@
 An entry is no fault by itself, because some calls are optional. It only explains the errors that quote it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -8,8 +8,6 @@ Importing this module and creating a client take a few hundred milliseconds, so 
 in a worker thread.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import threading

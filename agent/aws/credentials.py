@@ -11,8 +11,6 @@ Invariants:
   none.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import threading

@@ -2,8 +2,6 @@
 operator.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 This module does not import botocore, so kits and tests can import it cheaply.
 """
 
-from __future__ import annotations
-
 import re
 from enum import Enum
 

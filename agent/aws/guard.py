@@ -7,8 +7,6 @@ effect, because EC2 and Elastic Load Balancing read the operation from the body,
 changes from it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

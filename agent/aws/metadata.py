@@ -3,22 +3,17 @@
 Source: the EC2 user guide, "Instance metadata categories".
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import os
 import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import TypeVar
 from urllib.parse import urlsplit
 
 import psutil
 
 from agent.aws.errors import TOO_MANY_REQUESTS, AwsError, AwsFault
-
-T = TypeVar("T")
 
 ENDPOINT_VARIABLE = "AWS_EC2_METADATA_SERVICE_ENDPOINT"  # botocore also honours this variable.
 MODE_VARIABLE = f"{ENDPOINT_VARIABLE}_MODE"  # "IPv6" on an instance without IPv4; botocore honours it too.
@@ -147,7 +142,7 @@ def is_imds_reachable(timeout_s: float) -> bool:
     try:
         endpoint = urlsplit(_url())
         socket.create_connection((endpoint.hostname or "", endpoint.port or 80), timeout_s).close()
-    except (AwsError, OSError, ValueError):
+    except AwsError, OSError, ValueError:
         return False
     return True
 
@@ -173,7 +168,7 @@ def _require_no_role(connection: http.client.HTTPConnection) -> None:
     raise AwsError(AwsFault.SERVER, OPERATION, "NoCredentials", text=text)
 
 
-def _with_connection(timeout_s: float, read: Callable[[http.client.HTTPConnection], T]) -> T:
+def _with_connection[T](timeout_s: float, read: Callable[[http.client.HTTPConnection], T]) -> T:
     url = _url()
     connection = http.client.HTTPConnection("", timeout=timeout_s)
     try:

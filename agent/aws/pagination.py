@@ -4,8 +4,6 @@ In an account with very many objects, an unpaginated list request is rejected or
 EC2 developer guide, "Pagination".
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Maps AWS regions to partitions (such as "aws" or "aws-cn") using botocore's partition data."""
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from importlib import resources

@@ -5,8 +5,6 @@ Invariants:
   permission is widened to shorten the document.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set

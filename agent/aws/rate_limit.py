@@ -5,8 +5,6 @@ and 20 per second for Describe calls, and a burst of 50 and 5 per second for mut
 reference, "Request throttling").
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ interface has been added or removed since the instance identity was read. These 
 kernel. IMDS or STS is contacted only if a refresh is needed. The task also starts DNS look-ups when due.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

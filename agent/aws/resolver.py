@@ -7,8 +7,6 @@ Invariants:
   occupies a thread pool nor delays the exit of the process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import logging

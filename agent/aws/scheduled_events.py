@@ -4,8 +4,6 @@ interruption.
 Source: the EC2 user guide, "Scheduled events for your instances" and "Spot Instance interruption notices".
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

@@ -15,8 +15,6 @@ Invariants:
   have taken over.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re
@@ -28,7 +26,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from agent.aws.access_log import AccessLog
 from agent.aws.errors import AwsError, AwsFault
@@ -54,7 +52,6 @@ if TYPE_CHECKING:
     from agent.aws.credentials import CachedCredentials
     from agent.aws.setup import CallLimits
 
-T = TypeVar("T")
 ClientKey = tuple[Service, str | None]  # a service and the ARN of the assumed role, if any
 # The services whose objects, such as routes and DNS records, point at the owner of a hierarchy.
 SERVICES_REQUIRING_AUTHORITY = frozenset({"ec2", "route53", "elbv2"})
@@ -400,7 +397,9 @@ class AwsSession:
     def _timeouts(self) -> Timeouts:
         return Timeouts(self._connect_s, self._read_s, self._connect_s + self._read_s + GRACE_S)
 
-    async def _with_timeouts(self, api: str, base: Timeouts, call: Callable[[Timeouts], Awaitable[T]]) -> T:
+    async def _with_timeouts[T](
+        self, api: str, base: Timeouts, call: Callable[[Timeouts], Awaitable[T]]
+    ) -> T:
         """Await `call` with the current timeouts of `api`, and adapt them to the time that it takes."""
         scale, max_s = self._scales[api], budget_per_call_s()
         factor, started_s = scale.factor, time.monotonic()
@@ -417,7 +416,7 @@ class AwsSession:
         scale.record_response((time.monotonic() - started_s) / base.read_s)
         return result
 
-    async def _with_credentials(
+    async def _with_credentials[T](
         self, operation: str, timeout_s: float | None, work: Callable[[], T], role: str | None = None
     ) -> T:
         """Run `work`, which may request credentials from IMDS or STS, in a worker thread."""
@@ -432,7 +431,7 @@ class AwsSession:
             ),
         )
 
-    async def _in_thread(
+    async def _in_thread[T](
         self,
         operation: str,
         timeout_s: float | None,
@@ -472,7 +471,7 @@ class AwsSession:
             call.exception()  # Mark the exception as retrieved, in case the caller has timed out.
 
 
-def _run_with(timeouts: Timeouts, work: Callable[[], T]) -> T:
+def _run_with[T](timeouts: Timeouts, work: Callable[[], T]) -> T:
     """Run `work` in this worker thread, and apply `timeouts` to the requests that it sends."""
     with using(CALL_TIMEOUTS, timeouts):
         return work()

@@ -2,8 +2,6 @@
 models.
 """
 
-from __future__ import annotations
-
 import gzip
 import os
 from collections.abc import Iterator, Mapping

@@ -8,8 +8,6 @@ Invariants:
 - `stopped` must then be reported at least `MIN_STOPPED_POLLS` times in a row, over at least `MIN_STOPPED_S`.
 """
 
-from __future__ import annotations
-
 MIN_STOPPED_S, MIN_STOPPED_POLLS = 10.0, 5
 POWERED_ON_STATES = frozenset({"running", "stopping"})
 

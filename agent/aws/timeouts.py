@@ -8,17 +8,13 @@ Invariants:
   unavailable rather than slow, and short attempts notice its return sooner.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import TypeVar
 
-T = TypeVar("T")
 GRACE_S = 0.5  # the time that a call may take in addition to its connect and read timeouts
 GROWTH = 2.0  # the factor by which a timeout grows after it has expired
 HOLD_S = 60.0  # how long a timeout stays raised after the latest slow call
@@ -74,7 +70,7 @@ CALL_TIMEOUTS: ContextVar[Timeouts | None] = ContextVar("call_timeouts", default
 
 
 @contextmanager
-def using(variable: ContextVar[T], value: T) -> Iterator[None]:
+def using[T](variable: ContextVar[T], value: T) -> Iterator[None]:
     """Set a context variable for the duration of the `with` block."""
     token = variable.set(value)
     try:

@@ -4,8 +4,6 @@ botocore has no setting for any of these, so this module replaces its connection
 header, SNI and certificate verification still use the host name.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

@@ -5,8 +5,6 @@ Invariants:
 - `Catalogue.choose` returns only a complete backup, and never guesses between clusters that share a name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime

@@ -4,8 +4,6 @@ Invariants:
 - Only the snapshots of a complete backup are copied, and each copy has all of its tags from the start.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """`kage mirror backups`: list the backups of mirrored data, and their copies in a second region."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator, Sequence

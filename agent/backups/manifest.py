@@ -7,8 +7,6 @@ Invariants:
 - A manifest that cannot be written never prevents a backup, even on a frozen filesystem.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import subprocess
@@ -125,7 +123,7 @@ def _store(root: str, content: bytes) -> None:
             argv = ("sh", "-ec", _WRITE_SCRIPT, "sh", root)
             process = subprocess.Popen(argv, stdin=file, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         has_failed = process.wait(WRITE_TIMEOUT_S) != 0
-    except (OSError, subprocess.TimeoutExpired):  # The write continues if the filesystem is thawed.
+    except OSError, subprocess.TimeoutExpired:  # The write continues if the filesystem is thawed.
         has_failed = True
     if has_failed:
         _log.warning("Cannot write %s, so this backup may have an outdated manifest", Path(root, MANIFEST))

@@ -10,8 +10,6 @@ Invariants:
 - A volume is treated as this cluster's only if its node is known to hold a replica of the mirror.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

@@ -3,8 +3,6 @@
 A standby reads EC2's list less often than the owner does, and a witness never reads it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

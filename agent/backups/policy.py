@@ -1,7 +1,5 @@
 """The IAM permissions for taking, copying and restoring backups of mirrored data."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 
 from agent.backups.retention import CLUSTER, HOLD, TESTED

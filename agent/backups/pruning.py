@@ -4,8 +4,6 @@ Invariants:
 - A deletion that fails prevents only those of the same backup, unless EC2 has stopped responding.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 

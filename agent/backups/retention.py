@@ -15,8 +15,6 @@ Invariants:
 - A backup of a stopped application never displaces one of the running application.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence

@@ -8,8 +8,6 @@ Invariants:
 - A failed deletion prevents neither a backup nor a copy, and a failure in the second region no backup.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -9,8 +9,6 @@ Invariants:
 - The results reach only conditions and reports, so they affect neither readiness nor placement.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -6,8 +6,6 @@ Invariants:
 - A test counts as the schedule's only for a backup of this cluster's volumes.
 """
 
-from __future__ import annotations
-
 from agent.api.reports.backup_view import Backup, VerdictKind
 from agent.aws import AwsSession
 from agent.backups.catalogue import tested_tag

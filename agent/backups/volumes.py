@@ -4,8 +4,6 @@ Invariants:
 - `create` returns exactly one snapshot for each requested volume, and keeps none of any other volume.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Entry point of `kage`: parses the command line, runs a subcommand and maps errors to exit codes."""
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

@@ -4,8 +4,6 @@ The completion script (`agent.cli.tools.completion`) runs this file directly, as
 a short timeout. It therefore imports as little as possible. If the agent does not respond, it prints nothing.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import sys
@@ -49,5 +47,5 @@ def fetch_status(path: str) -> bytes:
 if __name__ == "__main__":
     try:
         print("\n".join(sorted(set(KINDS[sys.argv[2]](json.loads(fetch_status(sys.argv[1])))))))  # noqa: T201
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         sys.exit(1)

@@ -17,8 +17,6 @@ Invariants:
 - The server reads only a small, fixed number of bytes before the client has authenticated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import socket

@@ -12,10 +12,8 @@ Data from other releases of the agent is handled as follows:
 - Any other error raises `InvalidFrameError` with the reason `BODY`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import Annotated, TypeVar, assert_never
+from typing import Annotated, assert_never
 
 import msgspec
 
@@ -51,7 +49,6 @@ MAX_REPORT_BYTES = 1_000  # A report with a longer encoding is sent over TCP ins
 NO_REPORT = msgspec.Raw(b"\xc0")  # The msgpack nil, sent if there is no report yet or it is too long.
 _Challenge = Annotated[bytes, msgspec.Meta(min_length=CHALLENGE_BYTES, max_length=CHALLENGE_BYTES)]
 _KeyId = Annotated[bytes, msgspec.Meta(min_length=KEY_ID_BYTES, max_length=KEY_ID_BYTES)]
-_T = TypeVar("_T")
 MAX_LABEL_LENGTH = 40  # In characters.
 _Label = Annotated[str, msgspec.Meta(max_length=MAX_LABEL_LENGTH)]
 
@@ -248,12 +245,12 @@ def _decode_report(encoded: msgspec.Raw) -> Report:
     except InvalidFrameError:  # The cause may be only an enum value from a newer release.
         try:
             return convert(replace_unknown_values(decode_msgpack(encoded)), Report)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
             raise InvalidFrameError(DropReason.BODY) from None
 
 
-def _decode(body: bytes | msgspec.Raw, type_: type[_T]) -> _T:
+def _decode[T](body: bytes | msgspec.Raw, type_: type[T]) -> T:
     try:
         return decode_msgpack(body, type=type_)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         raise InvalidFrameError(DropReason.BODY) from None

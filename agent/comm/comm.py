@@ -11,8 +11,6 @@ Workers (non-voting nodes) and voters are RPC-only peers of each other. They exc
 RPC messages, so none of their traffic reaches the core.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets

@@ -15,8 +15,6 @@ Invariants:
 - At most one incomplete message per peer is stored.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import struct

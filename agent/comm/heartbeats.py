@@ -13,8 +13,6 @@ Invariants:
   counter, authentication tag, body, echo.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import socket
@@ -178,7 +176,7 @@ class Heartbeats:
         for _ in range(MAX_READS):
             try:
                 length, source = sock.recvfrom_into(buffer)
-            except (BlockingIOError, ConnectionRefusedError):
+            except BlockingIOError, ConnectionRefusedError:
                 return  # A refusal only means that the peer's port was closed to an earlier heartbeat.
             except OSError:
                 failed.set_result(None)

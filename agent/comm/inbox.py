@@ -11,8 +11,6 @@ Invariants:
   delayed it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket
@@ -128,7 +126,7 @@ class Inbox:
                         endpoints.client, endpoints.incarnation, await channel.receive()
                     )
                     await channel.send(message_id.to_bytes(ACK_BYTES, "big"))
-        except (OSError, EOFError):  # This is how a connection normally ends.
+        except OSError, EOFError:  # This is how a connection normally ends.
             pass
         except InvalidFrameError as error:
             self._tally.drop(error.reason)

@@ -19,8 +19,6 @@ Invariants:
 - Only `drop_new` deletes a key that is known to be the newer one.
 """
 
-from __future__ import annotations
-
 import binascii
 import os
 import secrets

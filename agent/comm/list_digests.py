@@ -4,18 +4,13 @@ A checksum of its path assigns each entry to a bucket, and each bucket has a dig
 in proportion to the list, so they belong in a worker thread.
 """
 
-from __future__ import annotations
-
 import hashlib
 import zlib
 from collections.abc import Collection, Mapping, Sequence
-from typing import TypeVar
 
 import msgspec
 
 ENTRIES_PER_BUCKET = 64
-
-T = TypeVar("T")
 
 
 def digest_buckets(entries: Mapping[str, object], count: int = 0) -> list[str]:
@@ -33,13 +28,13 @@ def find_differing(entries: Mapping[str, object], theirs: Sequence[str]) -> list
     return [number for number, digest in enumerate(theirs) if ours[number] != digest]
 
 
-def select_buckets(entries: Mapping[str, T], numbers: Collection[int], count: int) -> dict[str, T]:
+def select_buckets[T](entries: Mapping[str, T], numbers: Collection[int], count: int) -> dict[str, T]:
     """Return the entries of some of `count` buckets."""
     wanted = set(numbers)
     return {path: value for path, value in entries.items() if _locate(path, count) in wanted}
 
 
-def replace_buckets(
+def replace_buckets[T](
     entries: Mapping[str, T], numbers: Collection[int], count: int, *, contents: Mapping[str, T]
 ) -> dict[str, T]:
     """Return `entries` with other contents in some of their `count` buckets."""

@@ -14,13 +14,11 @@ Invariants:
 - There is at most one connection to the peer, and it is closed when it has been idle for `IDLE_TIMEOUT_S`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from agent.comm.channel import MAX_FRAME_BYTES, Channel
 from agent.comm.codec import TcpMessage, encode_message
@@ -34,7 +32,6 @@ IDLE_TIMEOUT_S = (
     10.0  # Shorter than the server's idle timeout in `agent.comm.inbox`, so the client closes first.
 )
 ACK_BYTES = 8
-_T = TypeVar("_T")
 _VOTES = (VoteRequest, VoteReply)
 _Unacknowledged = deque[tuple[int, bytes]]  # The ID and the encoding of each message.
 
@@ -116,7 +113,7 @@ class PeerOutbox:
             messages.append(message)
         return messages, deadline
 
-    def _put(self, queue: deque[tuple[_T, Instant]], content: _T) -> None:
+    def _put[T](self, queue: deque[tuple[T, Instant]], content: T) -> None:
         if len(queue) >= MAX_QUEUED:
             self._tally.drop(CommFailure.QUEUE_FULL)
             return

@@ -6,8 +6,6 @@ be replays. That is sufficient for choosing between the configuration that this 
 in its configuration file.
 """
 
-from __future__ import annotations
-
 import selectors
 import time
 from collections.abc import Iterator, Sequence

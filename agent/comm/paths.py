@@ -14,8 +14,6 @@ Invariants:
   choice is corrected by the next heartbeat.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -11,8 +11,6 @@ Invariants:
   retire a member of a cluster that was rebuilt with the same key and an empty `cluster.replaced`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 
@@ -77,7 +75,7 @@ class RemovalNotices:
             return False
         try:
             notice = decode_msgpack(body, type=_Notice)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
             return False
         if notice.incarnation == self._incarnation:
             self._on_event(RemovalReported(clock_ms(), peer, notice.removed))

@@ -3,8 +3,6 @@
 The first reply is then only a reference. A caller of 0.7.0 cannot decode it, and fails at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 

@@ -13,8 +13,6 @@ Invariants:
 - An undecodable request or a failing handler affects only that request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time
@@ -22,7 +20,7 @@ import zlib
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -44,10 +42,6 @@ MAX_INLINE_BYTES = 64 << 10  # A longer bulky reply is decoded in a worker threa
 
 DECODE_ERRORS = (msgspec.MsgspecError, ValueError, zlib.error)
 
-T = TypeVar("T")
-Request = TypeVar("Request")
-Response = TypeVar("Response")
-
 
 class PeerUnavailableError(Exception):
     """An RPC call to a peer produced no usable reply. The message gives the reason."""
@@ -61,7 +55,7 @@ class UnreadableReplyError(PeerUnavailableError):
 
 
 @dataclass(frozen=True)
-class Codec(Generic[T]):
+class Codec[T]:
     """The wire format of a request or a response. `decode` raises one of `DECODE_ERRORS`."""
 
     encode: Callable[[T], bytes]
@@ -74,12 +68,12 @@ BYTES = Codec[bytes](bytes, bytes)
 TEXT = Codec[str](str.encode, bytes.decode)
 
 
-def json_of(type_: type[T]) -> Codec[T]:
+def json_of[T](type_: type[T]) -> Codec[T]:
     """Return the JSON codec of a type."""
     return Codec(msgspec.json.encode, lambda body: decode_json(body, type=type_))
 
 
-def compressed(codec: Codec[T], max_bytes: int, *, is_bulky: bool = False) -> Codec[T]:
+def compressed[T](codec: Codec[T], max_bytes: int, *, is_bulky: bool = False) -> Codec[T]:
     """Add zlib compression to `codec`. Decoding expands at most `max_bytes`."""
     return Codec(
         lambda value: zlib.compress(codec.encode(value), level=1),
@@ -89,7 +83,7 @@ def compressed(codec: Codec[T], max_bytes: int, *, is_bulky: bool = False) -> Co
 
 
 @dataclass(frozen=True)
-class Method(Generic[Request, Response]):
+class Method[Request, Response]:
     """A remote procedure. Its topic and both formats are part of the protocol between releases."""
 
     topic: str
@@ -158,7 +152,7 @@ class PeerRpc:
         self._long_replies = LongReplies()
         self.register(REPLY_PART, self._long_replies.read_part)
 
-    def register(
+    def register[Request, Response](
         self, method: Method[Request, Response], handler: Callable[[Request], Awaitable[Response]]
     ) -> None:
         """Register `handler` to serve the peers' calls of `method`."""
@@ -188,7 +182,7 @@ class PeerRpc:
         """Return the reason why `peer` cannot be called, or an empty string if no reason is known."""
         return self._comm.rpc_unavailable_reason(peer)
 
-    async def call(
+    async def call[Request, Response](
         self,
         peer: NodeId,
         method: Method[Request, Response],
@@ -226,7 +220,7 @@ class PeerRpc:
             raise PeerUnavailableError("the node has discarded a part of its reply")
         return b"".join(parts)
 
-    async def call_all(
+    async def call_all[Request, Response](
         self,
         peers: Iterable[NodeId],
         method: Method[Request, Response],

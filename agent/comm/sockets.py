@@ -1,7 +1,5 @@
 """Sockets that are bound to this node's address on a comm path, even before the address is configured."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -3,8 +3,6 @@
 Dropped datagrams are counted instead of logged, so that a flood cannot fill a disk.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 from enum import Enum

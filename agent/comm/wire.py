@@ -19,8 +19,6 @@ Invariants:
 - `FrameDecryptor.decrypt` caches a derived key only after a frame has authenticated with that key.
 """
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 import struct

@@ -6,8 +6,6 @@ The package exports `load` and `parse` lazily, because recovery kits import it o
 Start at `tables`, which declares the keys, and then read `load`.
 """
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from types import ModuleType

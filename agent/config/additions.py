@@ -7,8 +7,6 @@ Declare a new key with `since` on its field, and a new value with `values_since`
 `OLDEST_SUPPORTED_VERSION` reaches that number.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from agent.config.layout import find_tables, walk_tables

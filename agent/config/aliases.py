@@ -4,8 +4,6 @@ Both spellings are accepted. The parser converts a preferred spelling to the ori
 document, because the fields of the model and the configuration digest are based on the original spelling.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

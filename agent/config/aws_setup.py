@@ -1,7 +1,5 @@
 """Derives from a configuration the `kage aws setup` command that its account needs."""
 
-from __future__ import annotations
-
 import shlex
 import tomllib
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The part of a configuration on which the plan of a guided operation depends."""
 
-from __future__ import annotations
-
 import tomllib
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Deletes a hierarchy or a resource from a configuration text, and recognises such a deletion."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Collection, Iterator
 from typing import Any
@@ -56,5 +54,5 @@ def _references(hierarchies: Table, names: Collection[str]) -> Iterator[tuple[st
 def _parse(text: str) -> dict[str, Any]:
     try:
         return tomllib.loads(text.removeprefix("\ufeff"))
-    except (tomllib.TOMLDecodeError, RecursionError):
+    except tomllib.TOMLDecodeError, RecursionError:
         return {}

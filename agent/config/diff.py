@@ -13,8 +13,6 @@ Invariants:
 - A change is rejected if it would stop a resource only because one of its dependencies must stop.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ Each `with_` and `without_` function takes a valid configuration text and return
 ConfigEditError if the edit cannot be made.
 """
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Exceptions and error records of configuration validation."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

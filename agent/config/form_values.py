@@ -6,8 +6,6 @@ Invariants:
 - Text that is not a value of the field's type is written as a string, so that the validation reports it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

@@ -7,8 +7,6 @@ Invariants:
 - A key whose field is unchanged is not written, and a masked value is never written.
 """
 
-from __future__ import annotations
-
 import itertools
 import tomllib
 from collections import Counter

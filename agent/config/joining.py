@@ -6,8 +6,6 @@ Invariants:
 - The remaining hierarchy keeps its name, its nodes and its policies.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Collection, Iterator, Mapping

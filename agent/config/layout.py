@@ -1,7 +1,5 @@
 """The tables of `cluster.toml`, and the dataclasses that declare their keys."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Loader that turns a TOML file into a validated `Config`, or raises a `ConfigError` with all errors."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re
@@ -11,7 +9,7 @@ import unicodedata
 from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from agent.config import records, unusable
 from agent.config.additions import find_additions
@@ -50,7 +48,6 @@ from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Cluster, CommPath
 from agent.system.text import decode_text
 
-T = TypeVar("T")
 _Violations = dict[Borne, tuple[KeyPath, str]]  # The key path and the error message of each violation.
 
 MAX_BYTES = 1 << 20  # A thousand resources need about a tenth of this size.
@@ -370,7 +367,7 @@ def _read_all(document: Table, kits: Kits, problems: Problems) -> _Draft:
     )
 
 
-def _read_table(cls: type[T], document: Table, key: str, problems: Problems) -> T | None:
+def _read_table[T](cls: type[T], document: Table, key: str, problems: Problems) -> T | None:
     table = subtable(document, key, (), problems=problems)
     return None if table is None else read(cls, table, (key,), problems)
 

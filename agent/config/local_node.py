@@ -6,8 +6,6 @@ Invariants:
 - A virtual IP never identifies a node, because it moves between hosts.
 """
 
-from __future__ import annotations
-
 from agent.config.model import Address, Config
 from agent.core.ids import NodeId
 from agent.system.devices import AUTO, device_with_address

@@ -1,7 +1,5 @@
 """The validated configuration: the cluster model of the core, plus the settings that the runtime needs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv6Address

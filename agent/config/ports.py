@@ -3,8 +3,6 @@
 `kage doctor` and `kage aws setup` read this table. Tests hold the Terraform module and the manual to it.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from agent.plan.pools.gateways import TUNNEL_PORT

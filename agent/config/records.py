@@ -7,8 +7,6 @@ Invariants:
 - A key overrides its comment, and a comment without its key remains in effect.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Iterator, Mapping

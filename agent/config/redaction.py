@@ -8,8 +8,6 @@ Invariants:
 - `redact_toml` preserves line numbers, and its result is valid TOML.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import re

@@ -1,7 +1,5 @@
 """Generator of the TOML reference (docs/reference/toml.md) from the dataclasses that parse the file."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from agent.config.aliases import Aliases, aliases_of

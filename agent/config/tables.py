@@ -5,8 +5,6 @@ They declare the type and bounds of each key. Constraints that span several tabl
 defaults to `majority` in a configuration file.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from ipaddress import IPv4Address, IPv6Address

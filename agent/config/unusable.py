@@ -3,8 +3,6 @@
 An existing file must keep loading, so these values cause notes instead of errors. A form refuses a new one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import NamedTuple

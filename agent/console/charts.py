@@ -6,8 +6,6 @@ Invariants:
 - A rate is computed only from consecutive samples of one node's counters that have not been reset.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque
@@ -135,5 +133,5 @@ class Sampler:
         try:
             response = await self._agent.request("GET", "/v1/sample")
             return decode_json(response.body, type=SampleReport) if response.status == 200 else NO_SAMPLE
-        except (OSError, TimeoutError, msgspec.DecodeError):
+        except OSError, TimeoutError, msgspec.DecodeError:
             return NO_SAMPLE

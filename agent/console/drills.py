@@ -5,8 +5,6 @@ Invariants:
 - The subprocess keeps running if the browser disconnects, and is killed when the console stops.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from asyncio.subprocess import PIPE

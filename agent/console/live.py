@@ -6,8 +6,6 @@ Invariants:
 - The agent's stream is read only while at least one browser is connected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import time
@@ -53,7 +51,7 @@ class EventBroadcaster:
                         self._publish(message)
                         if not self._browsers:
                             break
-            except (OSError, TimeoutError):
+            except OSError, TimeoutError:
                 pass  # The browsers detect the outage from the missing keep-alives.
             if self._browsers:
                 await asyncio.sleep(RECONNECT_DELAY_S)

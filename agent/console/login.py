@@ -7,8 +7,6 @@ Invariants:
 - At most `MAX_CONCURRENT_CHECKS` passwords are hashed at a time, in worker threads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict, deque

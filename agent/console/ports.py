@@ -1,7 +1,5 @@
 """The default address and ports of the web console, used when the configuration has no [console] table."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 

@@ -9,8 +9,6 @@ Invariants:
   forgery.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket
@@ -287,7 +285,7 @@ class Console:
             response = await self._agent.request(
                 "POST", "/v1/console/right", msgspec.json.encode(credentials)
             )
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             return ""
         return decode_json(response.body, type=_AdminTokenResponse).right if response.status == 200 else ""
 
@@ -497,7 +495,7 @@ async def fetch_settings(agent: Upstream) -> ConsoleReport | None:
     try:
         response = await agent.request("GET", SETTINGS)
         return decode_json(response.body, type=ConsoleReport) if response.status == 200 else None
-    except (OSError, TimeoutError, msgspec.DecodeError):
+    except OSError, TimeoutError, msgspec.DecodeError:
         return None
 
 

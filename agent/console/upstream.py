@@ -9,8 +9,6 @@ Invariants:
   settings, which revoke access.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
@@ -83,7 +81,7 @@ class Upstream:
                 content += chunk
             return UpstreamResponse(status, content)
 
-    async def stream_events(self, after: int) -> AsyncGenerator[ServerSentEvent, None]:
+    async def stream_events(self, after: int) -> AsyncGenerator[ServerSentEvent]:
         """Yield the agent's server-sent events until the stream ends, resuming after the event ID `after`.
 
         Raise OSError or TimeoutError if the agent is unreachable or the stream stalls.

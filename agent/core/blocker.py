@@ -1,7 +1,5 @@
 """The result type of the checks that can prevent a node from taking over a hierarchy."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from agent.core.enums import Reason

@@ -1,7 +1,5 @@
 """The record of an active condition: a fault that lasts, and lowers the health state until it ends."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from agent.core.effects import Kind

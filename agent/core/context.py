@@ -1,7 +1,5 @@
 """The state of one node together with the components that operate on it, and queries across them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A base class for enums whose members declare more than a value. mypyc cannot compile this module."""
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import Any, Self
 

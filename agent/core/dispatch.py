@@ -4,8 +4,6 @@ A handler updates the node's state and returns the immediate effects. Decisions 
 afterwards, from the complete state, by `policy.reconcile`.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import assert_never
 

@@ -5,8 +5,6 @@ send messages, act, notify operators. A message or action that depends on a dura
 the `Persisted` event for that record has arrived.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum

@@ -4,8 +4,6 @@ The values are sent to peers and stored in files, so they must never change. Reg
 can receive in `agent.core.protocol_version`.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 
 

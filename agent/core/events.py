@@ -1,7 +1,5 @@
 """Events: the inputs of the core's state machine. Each event carries the instant at which it occurred."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from agent.core.enums import ArbiterOutcome, Fault, Outcome, ReadinessState

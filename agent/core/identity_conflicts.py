@@ -14,8 +14,6 @@ Invariants:
   handled by `policy.ownership.definitions`.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Iterable
 from functools import lru_cache

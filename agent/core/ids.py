@@ -1,7 +1,5 @@
 """Identifier types, and the monotonic time type that the core uses."""
 
-from __future__ import annotations
-
 from typing import Final, NewType
 
 NodeId = NewType("NodeId", str)  # "db-01", unique in the cluster

@@ -1,7 +1,5 @@
 """Builds a node's state at agent startup from the durable state, discarding what a reboot invalidates."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from agent.core.authority import forced_quorum, membership

@@ -6,8 +6,6 @@
 - A peer that announced a clean stop has left, and its silence is ignored.
 """
 
-from __future__ import annotations
-
 from agent.core.effects import Effect, Kind, Severity, notify
 from agent.core.enums import PathState, PeerStanding
 from agent.core.events import HeartbeatHeard, PeerLeft, ReportHeard

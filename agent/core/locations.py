@@ -1,7 +1,5 @@
 """Finds the node on which each hierarchy is or may be running, according to one node's information."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ A report is a node's complete visible state. It is repeated with every heartbeat
 delays information. Separate messages are used only for requests and their replies.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from agent.core.enums import Action, Holds, Phase, ReadinessState, Reason, ResourceState

@@ -4,8 +4,6 @@
 dependencies exist and have no cycle, and `resources` is sorted with predecessors first.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from agent.core.enums import Fencing, Health, OnAuthorityLost, OnShutdown, Quorum, Switchback

@@ -1,7 +1,5 @@
 """Determines which resources of a hierarchy its clients need."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Protocol
 

@@ -14,8 +14,6 @@ Invariants:
 - A step requests at most one disk write and publishes at most one report, both with its final state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

@@ -12,8 +12,6 @@ Invariants:
   commands, and planned moves to that peer. A failover to it is still possible.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from agent.core.conditions import Condition

@@ -21,13 +21,11 @@ addition is not registered. After a release, raise `OLDEST_SUPPORTED_VERSION`, a
 the entries that it has reached, together with the code that reads them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import Field, dataclass, fields, is_dataclass, replace
 from enum import Enum
 from functools import cache
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from agent.core.enums import Action, Holds, Phase, ReadinessState, Reason, ResourceState
 from agent.core.messages import (
@@ -48,7 +46,6 @@ RENEWAL_VERSION = (
     8  # the first version that renews expiring maintenance (`policy.planned.maintenance_renewal`)
 )
 
-_T = TypeVar("_T")
 # Types that are the same in every version; they make up most of a report.
 _PRIMITIVE_TYPES: Final = frozenset({bool, int, str})
 
@@ -90,9 +87,9 @@ def common_version(own_version: int, peer_versions: list[int]) -> int:
     return min([own_version, *peer_versions])
 
 
-def downgrade(version: int, value: _T) -> _T:
+def downgrade[T](version: int, value: T) -> T:
     """Return `value` converted to an older protocol version, or the same object if nothing has to change."""
-    return cast(_T, _downgrade(version, value)) if version < CURRENT_VERSION else value
+    return cast(T, _downgrade(version, value)) if version < CURRENT_VERSION else value
 
 
 def downgrade_message(version: int, message: Message) -> Message | None:

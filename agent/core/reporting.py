@@ -1,7 +1,5 @@
 """Builds the status report that this node sends to its peers with its heartbeats."""
 
-from __future__ import annotations
-
 from agent.core import identity_conflicts
 from agent.core.context import NodeContext
 from agent.core.ids import HierarchyId, Instant

@@ -5,8 +5,6 @@ model checker in the tests hashes it. Field names are therefore part of the jour
 decode the state for `kage plan`: they ignore a new field, but reject a new member of an enum.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import Enum
 

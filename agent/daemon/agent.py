@@ -7,8 +7,6 @@ Invariants:
   manages keep running.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping

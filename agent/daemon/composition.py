@@ -3,8 +3,6 @@
 `main` imports this module only after heartbeats have started, because they must not wait for its imports.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

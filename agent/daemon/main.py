@@ -1,7 +1,5 @@
 """The process of `kage agent`: starts the agent, handles its signals, and runs it until shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import faulthandler

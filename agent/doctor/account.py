@@ -3,8 +3,6 @@
 Each check raises FactUnavailableError if AWS data that it needs could not be fetched.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from agent.config.local_node import preferred_address

@@ -6,8 +6,6 @@ Invariants:
 - Nothing on the host or in the AWS account is modified.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing

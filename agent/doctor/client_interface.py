@@ -4,8 +4,6 @@ With one comm path, a node that loses its interface is declared lost. A second p
 only third parties can show which end of the clients' path has failed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import closing, suppress

@@ -4,8 +4,6 @@ Each part of the snapshot can be unavailable on its own, in which case it holds 
 other parts remain usable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

@@ -1,12 +1,10 @@
 """Builds the `Cloud` snapshot for `kage doctor` from read-only EC2 Describe calls."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from ipaddress import ip_network
-from typing import Any, TypeVar
+from typing import Any
 
 from agent.aws import AwsError
 from agent.aws.errors import NETWORK_HINT
@@ -25,7 +23,6 @@ from agent.doctor.topology import Network, Topology
 from recovery_kits.contract import Aws, Permission
 from recovery_kits.route.tables import PROPAGATED
 
-T = TypeVar("T")
 _MAX_FILTER_VALUES = 150  # EC2 accepts 200 values in all filters of a request together.
 
 PERMISSION = Permission(
@@ -207,7 +204,7 @@ def _filter(name: str, values: list[str]) -> list[dict[str, Any]]:
     return [{"Name": name, "Values": values}] if values else []
 
 
-def _map_values(
+def _map_values[T](
     fact: Mapping[str, Any] | FactUnavailableError, convert: Callable[[Any], T]
 ) -> dict[str, T] | FactUnavailableError:
     if isinstance(fact, FactUnavailableError):
@@ -234,7 +231,7 @@ async def _resolve_devices(aws: Aws, names: Collection[str]) -> dict[str, str]:
     return found
 
 
-async def _describe(
+async def _describe[T](
     aws: Aws, operation: str, parse: Callable[[Mapping[str, Any]], dict[str, T]], **selectors: Any
 ) -> dict[str, T] | FactUnavailableError:
     """Call an EC2 Describe operation and return the parsed response, or the error if the call fails.

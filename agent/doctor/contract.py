@@ -1,12 +1,7 @@
 """The result types of `kage doctor` checks, and the error that represents an unavailable fact."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 class DoctorOutcome(Enum):
@@ -39,7 +34,7 @@ class FactUnavailableError(Exception):
         self.reason, self.remedy = reason, remedy
 
 
-def require_fact(fact: T | FactUnavailableError) -> T:
+def require_fact[T](fact: T | FactUnavailableError) -> T:
     """Return `fact`, or raise it if it is a FactUnavailableError.
 
     The check runner converts the exception into an UNKNOWN verdict.

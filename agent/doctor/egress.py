@@ -4,8 +4,6 @@ Invariants:
 - A hop that cannot be followed adds an UNKNOWN verdict to the trace. It is never assumed to be redundant.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from ipaddress import ip_address, ip_network

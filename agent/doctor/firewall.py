@@ -6,8 +6,6 @@ Invariants:
 - A port is reported as blocked only if no rule can admit it, and as open only if no rule can block it.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Iterable, Iterator, Sequence

@@ -4,8 +4,6 @@ Invariants:
 - Nothing on the host is modified.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Checks the VPC requirements of load balancers that forward packets or balance themselves."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Network, ip_address

@@ -1,7 +1,5 @@
 """The host checks of `kage doctor`: `read_host` collects the facts, and pure functions evaluate them."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import socket
@@ -377,7 +375,7 @@ def _networkd_keep_settings(links: Path, conf_dirs: Sequence[Path]) -> dict[str,
             continue
         try:
             name = socket.if_indextoname(int(link.name))
-        except (OSError, ValueError):  # The link has been removed in the meantime.
+        except OSError, ValueError:  # The link has been removed in the meantime.
             continue
         drop_in_dirs = [directory / f"{Path(file).name}.d" for directory in conf_dirs]
         found[name] = _read_setting("Network", "KeepConfiguration", iter((Path(file), *drop_in_dirs)))

@@ -1,7 +1,5 @@
 """Collects the local settings that determine how the agent reaches AWS and its peers."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket
@@ -139,7 +137,7 @@ def _read_resolvers() -> Resolvers | FactUnavailableError:
 def _resolve(host: str) -> tuple[Address, ...]:
     try:
         entries = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):  # The analysis reports a host without addresses as UNKNOWN.
+    except OSError, UnicodeError:  # The analysis reports a host without addresses as UNKNOWN.
         return ()
     return tuple(dict.fromkeys(ip_address(entry[4][0]) for entry in entries))
 

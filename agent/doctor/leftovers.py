@@ -9,8 +9,6 @@ Invariants:
 - No verdict changes the exit code of `kage doctor`.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

@@ -3,8 +3,6 @@
 All checks are pure functions of the configuration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from agent.aws.timeouts import GRACE_S

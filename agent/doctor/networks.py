@@ -5,8 +5,6 @@ rules of all groups of an ENI are combined, and a rule that references a group m
 of the ENIs in that group.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from itertools import permutations

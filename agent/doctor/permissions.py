@@ -1,7 +1,5 @@
 """Collects the IAM permissions needed by the configured kits, arbiter, fencing and notifications."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from agent.arbiters.factory import arbiter_permissions

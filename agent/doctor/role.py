@@ -3,8 +3,6 @@
 By default, the instance metadata service (IMDS) gives the credentials to any process on the host.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 from collections.abc import Iterator

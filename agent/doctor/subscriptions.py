@@ -3,8 +3,6 @@
 Publishing succeeds without any subscriber, so the agents cannot notice this. All findings are warnings.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping
 from contextlib import closing

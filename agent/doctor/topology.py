@@ -1,7 +1,5 @@
 """A snapshot of the subnets, routes, NAT gateways, endpoints and DHCP options of the nodes' VPCs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from ipaddress import IPv4Network, IPv6Network, ip_network

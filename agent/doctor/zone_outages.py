@@ -4,8 +4,6 @@ All checks are pure functions of the collected facts. The proxy and endpoint set
 for every node, whereas resolv.conf and the kernel's routes are checked for this node only.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace

@@ -8,8 +8,6 @@ Invariants:
 - However many actions start or finish at once, the event loop can serve heartbeats between any two.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -607,7 +605,7 @@ async def _needs_restart(kit: Kit[Any], monitor: HealthMonitor) -> bool:
     try:
         async with asyncio.timeout(kit.tools.limits.check_ms / 1_000):
             return (await _call(kit, Action.CHECK)).health is Health.OK
-    except (TimeoutError, KitError):
+    except TimeoutError, KitError:
         return False
 
 

@@ -5,8 +5,6 @@ Invariants:
 - Secrets are redacted before a line for display is truncated or stored.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict, deque

@@ -13,8 +13,6 @@ Invariants:
 - A resource is withdrawn only if it is known to be out of service on this node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Mapping

@@ -5,8 +5,6 @@ Invariants:
 - A request that times out is cancelled. Its work continues only if the kit started a separate task for it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -7,8 +7,6 @@ Invariants:
 - A drain that fails or times out does not fail the stop, and uses none of a remove action's timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """The facade through which the running agent uses its recovery kits."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any

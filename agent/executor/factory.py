@@ -1,7 +1,5 @@
 """Instantiates the recovery kits of a configuration and provides the tools that they share on this node."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

@@ -5,8 +5,6 @@ Invariants:
 - Restore and remove actions are always executed for real.
 """
 
-from __future__ import annotations
-
 from agent.core.effects import StartAction
 from agent.core.enums import Action
 from agent.core.ids import Instant, Tag

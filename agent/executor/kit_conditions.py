@@ -1,7 +1,5 @@
 """Gives a recovery kit access to its own part of the node's table of active conditions."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

@@ -3,8 +3,6 @@
 Invariant: every text of a kit counts as output, unless the kit is built in or declares `separates_output`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace

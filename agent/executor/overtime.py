@@ -14,8 +14,6 @@ Invariants:
 - An action that needs progress and shows none times out exactly as it would without this module.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

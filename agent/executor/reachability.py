@@ -9,8 +9,6 @@ Invariants:
 - The targets of a `link` with a `comm_path` count as reachable, and are not probed, while that path works.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import zlib

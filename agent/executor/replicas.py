@@ -5,8 +5,6 @@ Invariants:
   reports that set as committed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from dataclasses import dataclass

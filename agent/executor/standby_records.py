@@ -8,8 +8,6 @@ The records are in the runtime directory, a tmpfs: writes do not wait for a disk
 records together with the processes.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from pathlib import Path

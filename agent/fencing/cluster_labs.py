@@ -12,8 +12,6 @@ Invariants:
   power on, so it cannot be confirmed afterwards.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

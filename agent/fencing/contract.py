@@ -10,8 +10,6 @@ Invariants:
 - A method never targets the node that it runs on. For that, see `agent.fencing.self_fence`.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from agent.core.ids import NodeId

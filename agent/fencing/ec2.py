@@ -14,8 +14,6 @@ Invariants:
   queued, it waits minutes for a hung guest, and the instance's state is `running` throughout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -1,7 +1,5 @@
 """Creation of fencing levels from the configuration, and the IAM permissions that they need."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Sequence
 
 from agent.config.schema.fencing import AgentLevel, Ec2Level, FencingLevel

@@ -24,8 +24,6 @@ FIFO: a byte on it signals that the deadline has moved earlier, and end-of-file 
 gone.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import select

@@ -8,8 +8,6 @@ Invariants:
   guardian is dead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import fcntl
@@ -83,7 +81,7 @@ class GuardianLink:
         pid = int.from_bytes(os.pread(self.memory, guardian.FIELD_BYTES, guardian.FIELD_BYTES), "little")
         try:
             pidfd = syscalls.pidfd_open(pid)
-        except (OSError, OverflowError):
+        except OSError, OverflowError:
             return None
         if _is_locked(self.memory):
             return pidfd

@@ -16,8 +16,6 @@ The directory must be on a tmpfs that outlives the agent (/run/kagemusha/guard).
 there, the shared file and a FIFO. The files of a dead guardian are deleted when the next one starts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

@@ -8,8 +8,6 @@ Invariants:
 - If no level is configured, fencing fails with an explicit error instead of being skipped.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass

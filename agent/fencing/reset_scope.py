@@ -5,8 +5,6 @@ warnings. A node that must self-fence does so regardless, because another node m
 hierarchies.
 """
 
-from __future__ import annotations
-
 import os
 from enum import Enum
 from pathlib import Path

@@ -5,8 +5,6 @@ Invariants:
 - Fencing continues to use such a file if it is already part of the active configuration.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path

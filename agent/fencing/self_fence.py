@@ -6,8 +6,6 @@ Invariants:
 - If a method fails, the next one is tried, in an endless cycle.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

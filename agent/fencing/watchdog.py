@@ -16,8 +16,6 @@ Invariants:
 - That thread has the event loop's priority, and feeds only when the loop requests it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import math
@@ -26,7 +24,6 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 from agent.config.schema.watchdog import Timeouts, WatchdogSetup, min_dead_after_ms, timeouts_for
 from agent.core.ids import Instant, later
@@ -38,7 +35,6 @@ from agent.system.processes.realtime import raise_thread_priority
 from agent.system.threads import ThreadPool, ThreadStartError
 from recovery_kits.contract import Finding
 
-T = TypeVar("T")
 DEVICE_TIMEOUT_S = 2.0  # For opening and for closing the device.
 MAX_TESTED_TIMEOUTS = 32  # Each test is a call to the device while it is being opened.
 NEAR_MISS_SHARE = 1 / 3  # A feed is a near miss if less than this share of the timeout was left.
@@ -276,7 +272,7 @@ def _remedy(error: OSError) -> str:
     return "use another watchdog device, such as softdog"
 
 
-async def _wait_for_device(call: Future[T]) -> T:
+async def _wait_for_device[T](call: Future[T]) -> T:
     """Wait for a call in the device's thread, and return its result.
 
     Raise TimeoutError after `DEVICE_TIMEOUT_S`. The call itself is not cancelled.

@@ -6,8 +6,6 @@ Opening the device starts its timer, and every write restarts the timer. After a
 OSError.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

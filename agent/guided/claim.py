@@ -6,8 +6,6 @@ Invariants:
 - An unreachable agent never fails a rollback or hides its result. That agent later finds the run interrupted.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress

@@ -4,8 +4,6 @@ These subcommands run on different hosts and exchange nothing but their argument
 derives the same values from the cluster's name.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import tomllib

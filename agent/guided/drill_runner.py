@@ -8,8 +8,6 @@ Invariants:
   If this process ends early, the agents do both (see `agent.services.drills.cleanup`).
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack, nullcontext

@@ -1,7 +1,5 @@
 """Takes the lock of a guided operation before that operation is planned."""
 
-from __future__ import annotations
-
 import os
 import secrets
 from collections.abc import Collection, Iterator

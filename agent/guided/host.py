@@ -1,7 +1,5 @@
 """The guided commands' access to the local host, and to other hosts through their agents."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

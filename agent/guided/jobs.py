@@ -6,8 +6,6 @@ its code, gets a note, because that is no proof that the job belongs to the serv
 Invariant: a finding or a note names a job's file or timer, and never its command, which may contain a secret.
 """
 
-from __future__ import annotations
-
 import asyncio
 import pwd
 from collections.abc import Collection, Iterator, Sequence

@@ -5,8 +5,6 @@ Invariants:
   with an option.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Waits for a job of the mirror kit, such as the creation, conversion or erasure of a replica."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from agent.api.client import AgentClient

@@ -7,8 +7,6 @@ Invariants:
 - The confirmation never covers a disk with a known signature, because the node checks again before erasing.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection, Mapping
 

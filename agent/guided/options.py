@@ -1,7 +1,5 @@
 """The options that every guided command has. Each command adds its own in a subclass."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -7,8 +7,6 @@ Invariants:
 - A command is repeated at most once, and only if it had begun an outage that the operator had confirmed.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shlex

@@ -4,8 +4,6 @@ Invariants:
 - If `PLAN_VARIABLE` names a file, no step is applied unless the dry run has recorded the same steps there.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 This is not part of `outage_probe`, because `kage lab check` runs that module on a host that has only Python.
 """
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 

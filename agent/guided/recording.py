@@ -5,8 +5,6 @@ Invariants:
 - The first failure is kept, because the callers add only context to it.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress

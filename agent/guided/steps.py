@@ -8,8 +8,6 @@ Invariants:
 - No step is applied after an earlier step has raised an error.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Callable, Iterator, Sequence

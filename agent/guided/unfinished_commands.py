@@ -10,8 +10,6 @@ Invariants:
 - A journal is deleted only if an operator has abandoned the addition of a directory before its downtime.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections.abc import Container, Iterable, Mapping

@@ -4,8 +4,6 @@ Such a condition makes the health "degraded", and opens an outage that "may be d
 "down", because other clients may be served. Its subject starts with the resource's tag.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from agent.api.reports import Advice, HierarchyView

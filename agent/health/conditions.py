@@ -4,8 +4,6 @@ Voters are queried only when the health state is requested. A worker's condition
 report, and the pool coordinator passes them on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from agent.api.reports.condition_view import ConditionView

@@ -2,8 +2,6 @@
 it early.
 """
 
-from __future__ import annotations
-
 from agent.api.lookup import find_hierarchy
 from agent.api.reports import PlanWanted, StatusReport
 

@@ -1,7 +1,5 @@
 """The goals for which both the commands and the agent's own sequences wait."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 

@@ -4,8 +4,6 @@ Scripts compare a verdict's ID, which names the phase of the hierarchy. `Verdict
 every display, for example to name a switchover, or an outage of a hierarchy that is still running.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

@@ -8,8 +8,6 @@ Invariants:
 - Missing evidence about a load balancer or a pool makes its state unknown, never healthy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import zip_longest
 

@@ -1,7 +1,5 @@
 """Generates one-line warnings about a mirror's replicas, with suggested fixes. A healthy mirror has none."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from agent.api.reports.mirrors import LegDetails, MirrorOnNode, MirrorReport

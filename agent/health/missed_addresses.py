@@ -7,8 +7,6 @@ Invariants:
 - An inspection that fails, or that meets a unit which is still starting, neither raises nor ends the warning.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Adjusts a verdict's advice for a node that has no reachable majority, or was removed from the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Derives mirror reports from the cluster status, and converts them for the core's `replica_rules`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING

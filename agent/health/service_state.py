@@ -9,8 +9,6 @@ Invariants:
 - Planned work stops counting as planned as soon as it fails or cannot continue.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from agent.api.lookup import RUNNING_STATES, is_left_running, is_restarting, stopped_resources

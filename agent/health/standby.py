@@ -1,7 +1,5 @@
 """The rule that chooses the standby for a switchover if the operator names none."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from agent.api.lookup import require_hierarchy

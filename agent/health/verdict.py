@@ -5,8 +5,6 @@ web console both render from the `agent/i18n` catalogues, so they always agree. 
 cases.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 

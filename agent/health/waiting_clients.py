@@ -9,8 +9,6 @@ Invariants:
 - A start or a reload excuses a stall for at most `MAX_EXCUSED_S`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -10,8 +10,6 @@ phrases themselves.
 Start at `en.json` to change a text, or at `Texts` below to change how it is rendered.
 """
 
-from __future__ import annotations
-
 import functools
 import time
 from collections.abc import Mapping, Sequence

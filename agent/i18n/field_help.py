@@ -4,8 +4,6 @@ The English help is the description of the key, so `fields/` has a file for each
 the name of a kit, "hierarchy", "resource" or "comm_path" to the help of each key. "kit" is a kit's summary.
 """
 
-from __future__ import annotations
-
 import functools
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The error that ends `kage demo` without a result."""
 
-from __future__ import annotations
-
 
 class MockError(Exception):
     """The demo cannot run for this file, or on this host."""

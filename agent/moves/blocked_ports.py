@@ -8,8 +8,6 @@ Invariants:
 - A request cannot select a port or an address. The owner probes only the hierarchy's ports, on a peer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

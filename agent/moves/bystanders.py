@@ -5,8 +5,6 @@ Invariants:
 - A search that fails or times out finds nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Mapping

@@ -9,8 +9,6 @@ To add a cause, add a member to `MoveCause` and its row to `MOVE_CHECKS`. To add
 Invariant: a failover and a host shutdown have no row, because they never wait for a check.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import NamedTuple
 

@@ -13,8 +13,6 @@ Invariants:
 - Differences from the owner do not prevent a command, because they are normal while the nodes are patched.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -3,8 +3,6 @@
 Invariant: a caller names its cause and words the result, but never selects or combines checks.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, replace

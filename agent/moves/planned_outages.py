@@ -8,8 +8,6 @@ Invariants:
 - A failure ends the planned outage, because it has an alarm of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence

@@ -7,8 +7,6 @@ Invariants:
 - An obstacle contains no output of an application, because it is quoted in events.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence

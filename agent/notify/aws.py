@@ -1,7 +1,5 @@
 """Notification destinations for Amazon SNS and Amazon SES."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext, suppress
 from typing import Any
 

@@ -4,8 +4,6 @@ A cluster that is completely down cannot send notices, but CloudWatch can detect
 stopped. Both kinds of alarm therefore treat missing data as breaching.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress

@@ -9,8 +9,6 @@ Invariants:
 - One rule decides when a failing task endangers a takeover, for the tasks of the agent and of the kits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable
 from typing import Any, NamedTuple
 

@@ -4,20 +4,15 @@ A socket timeout applies to each read separately, so a server that sends an occa
 occupy the thread forever.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from agent.system.blocking import BlockingRunner
 from agent.system.files.pem import openssl_path
-
-T = TypeVar("T")
 
 
 class AbortableConnection:
@@ -67,7 +62,7 @@ class AbortableConnection:
                     return  # The server has already closed the connection.
 
 
-async def run_with_connection(
+async def run_with_connection[T](
     threads: BlockingRunner, timeout_s: float, work: Callable[[AbortableConnection], T]
 ) -> T:
     """Run `work` with a new connection object in a worker thread, and return its result or raise its

@@ -1,7 +1,5 @@
 """The interface that notification destinations implement, and the error for a failed delivery."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from agent.notify.message import NoticeMessage

@@ -1,7 +1,5 @@
 """Persists each notification destination's delivery position (a notice ID) in an atomically replaced file."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Invariant: an event whose sentences may contain output is shown as to a guest, u
 the output.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from agent.api.guest_view import filter_event

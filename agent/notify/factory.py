@@ -1,7 +1,5 @@
 """Creates notification destinations from the configuration."""
 
-from __future__ import annotations
-
 from agent.aws import AwsSession
 from agent.config.model import Config
 from agent.config.schema.notify import (

@@ -1,7 +1,5 @@
 """Selects the notices that a notification destination receives."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from agent.config.model import Config

@@ -3,8 +3,6 @@
 The facts travel in the notice's phrase, which agents of every release store and forward unchanged.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Any, NamedTuple
 

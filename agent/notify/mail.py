@@ -1,7 +1,5 @@
 """A notification destination that sends email through an SMTP server."""
 
-from __future__ import annotations
-
 import base64
 import logging
 import re

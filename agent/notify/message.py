@@ -8,8 +8,6 @@ Invariants:
 - Only a destination with `include_output` gets what an application, a script or a check has printed.
 """
 
-from __future__ import annotations
-
 import time
 from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime

@@ -3,8 +3,6 @@
 A snapshot that cannot be published is not retried, because the next one supersedes it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence

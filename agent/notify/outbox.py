@@ -10,8 +10,6 @@ Invariants:
   alarm or incident ends the current delay.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

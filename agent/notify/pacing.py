@@ -4,8 +4,6 @@ The nodes share the rate by time-division multiplexing on the wall clock, which 
 also works in a partition. Clocks that differ can make slots coincide, but give no node more of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

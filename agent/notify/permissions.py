@@ -1,7 +1,5 @@
 """Computes the IAM permissions that a node's role needs for its notification destinations."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from agent.config.model import Config

@@ -1,7 +1,5 @@
 """A notification destination that runs a program supplied by the operator."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from agent.config.redaction import redact

@@ -4,8 +4,6 @@ The owner logs `failover-begun` when it gives a hierarchy up. A dead owner canno
 has only the informational events `ownership-sought` and `ownership-taken`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

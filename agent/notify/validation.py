@@ -1,7 +1,5 @@
 """Checks the local files and programs that a notification destination needs, without sending anything."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path

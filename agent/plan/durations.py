@@ -3,8 +3,6 @@
 An estimate is the median of past measurements, or a default that is marked as unmeasured.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The incidents and operations whose consequences `kage plan` can simulate."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from agent.core.ids import NodeId, PathId, Tag

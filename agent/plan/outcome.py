@@ -1,7 +1,5 @@
 """Runs a `kage plan` simulation until the cluster is stable, and reports the outcome for each hierarchy."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass, replace

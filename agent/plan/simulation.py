@@ -5,8 +5,6 @@ changed. Kit actions take as long as they did in the past. Disks, the arbiter an
 snapshot shows that one of them is failing.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace

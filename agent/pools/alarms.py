@@ -1,7 +1,5 @@
 """Debounced alarms for persistent pool problems, such as too few instances or an unreachable worker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from agent.core import effects

@@ -13,8 +13,6 @@ Invariants:
   until it has stopped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Pure functions that apply an operator's command to a pool's state and describe pool changes."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection, Sequence
 from dataclasses import replace
@@ -147,7 +145,7 @@ def _start_roll(
         return None, message("pool-empty", pool=spec.name)
     try:
         is_absolute = not order.program or shlex.split(order.program)[0].startswith("/")
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         is_absolute = False
     if not is_absolute:
         return None, message("roll-bad-program", program=order.program[:60])

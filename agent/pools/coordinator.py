@@ -9,8 +9,6 @@ Invariants:
 - If there is no planner, all instances keep running.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress

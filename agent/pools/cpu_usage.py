@@ -3,8 +3,6 @@
 Values are averaged over a minute, so that a brief spike does not move any instance.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections import deque

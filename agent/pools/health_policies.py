@@ -11,8 +11,6 @@ Invariants:
 - No hierarchy is moved to a node that lacks access to its AWS resources.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping

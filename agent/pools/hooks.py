@@ -6,8 +6,6 @@ Invariants:
   case, the reboot is assumed to be part of the update.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections.abc import Mapping

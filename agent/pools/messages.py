@@ -3,8 +3,6 @@
 A receiver ignores fields that it does not know.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

@@ -8,8 +8,6 @@ Invariants:
 - A peer that is down causes no error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Mapping

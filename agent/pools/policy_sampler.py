@@ -6,8 +6,6 @@ Invariants:
 - A command that fails, hangs or prints no number gives an unknown value.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter

@@ -4,8 +4,6 @@ Invariants:
 - A proposal stays the same for as long as its reason holds, even if the workers' load changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 
 from agent.core.effects import Kind, Severity

@@ -5,8 +5,6 @@ have quorum. Safety does not depend on there being only one planner. If two node
 the higher version wins, and a surplus instance does no harm.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterator, Mapping

@@ -6,8 +6,6 @@ Invariants:
 - The rounding of the load balancer's average never makes an instance that has always been fast appear slow.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Hashable
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ Invariants:
   invalidates the record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 from agent.core.ids import HierarchyId

@@ -1,7 +1,5 @@
 """Builds the status that `kage pools` shows from the desired state and the workers' latest reports."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from agent.api.reports.pools import InstanceView, PoolShown

@@ -5,14 +5,12 @@ Invariants:
 - Only an assignment starts or stops an instance, and an assignment older than the last one is ignored.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import psutil
 
@@ -57,8 +55,6 @@ _STATES = {
     Phase.STUCK: InstanceState.FAILED,
 }
 
-Request = TypeVar("Request")
-Response = TypeVar("Response")
 
 _log = logging.getLogger(__name__)
 
@@ -159,7 +155,9 @@ class PoolWorker:
         except PeerUnavailableError as error:
             return Result.rejected(message("planner-unreachable", why=str(error)))
 
-    async def _call_voter(self, method: Method[Request, Response], request: Request) -> Response:
+    async def _call_voter[Request, Response](
+        self, method: Method[Request, Response], request: Request
+    ) -> Response:
         """Call `method` on each voting node, starting with the planner, and return the first response.
 
         Raise PeerUnavailableError if no voting node responds, or if a response cannot be decoded.

@@ -1,7 +1,5 @@
 """Stores the latest report of each worker, and derives from them the information that the planner needs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

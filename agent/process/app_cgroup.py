@@ -7,8 +7,6 @@ Invariants:
   target cgroup.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

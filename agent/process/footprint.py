@@ -7,8 +7,6 @@ Invariants:
 - A footprint only decides whether a check runs. No process is signalled because it matches one.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -7,8 +7,6 @@ process title.
 Invariant: a label is only a hint for when to check a resource. No process is signalled because of its label.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import zlib

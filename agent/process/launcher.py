@@ -10,8 +10,6 @@ Invariants:
   protection just after it has started, although a child that it has forked by then keeps it.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import os

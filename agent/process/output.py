@@ -11,8 +11,6 @@ Invariants:
 - A caller that needs the complete output gets all of it, or `IncompleteOutputError`.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

@@ -9,8 +9,6 @@ Invariants:
   shared cgroup for applications (see app_cgroup.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -14,8 +14,6 @@ Invariants:
 - Nothing blocks the event loop, not even spawning a command (see launcher.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

@@ -12,8 +12,6 @@ Invariants:
 - A file whose output a caller needs completely is not shortened while its command runs.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import fcntl

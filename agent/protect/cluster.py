@@ -1,7 +1,5 @@
 """The running cluster as `kage protect` and `unprotect` inspect and change it, through the local agent."""
 
-from __future__ import annotations
-
 import shlex
 import tempfile
 import time

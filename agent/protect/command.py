@@ -1,13 +1,10 @@
 """The entry point of `kage protect`, which shows and applies the plan and reports the result."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from tomllib import TOMLDecodeError
-from typing import TypeVar
 
 from agent.api.reports.operation_record import ADD_DIRECTORY, PROTECT
 from agent.config.toml.editor import ConfigEditError
@@ -27,8 +24,6 @@ from agent.protect.standbys import following, reobservation, takeover
 from agent.terminal import exits
 from agent.terminal.sentences import Sentence
 from agent.terminal.waiting.kills import KillReporter, ending_with_kills
-
-_Planned = TypeVar("_Planned")
 
 
 def protect(options: ProtectOptions) -> int:
@@ -97,7 +92,7 @@ def _plan_and_apply(cluster: Cluster, claim: Claim, services: str) -> tuple[Plan
     return plan, outcome
 
 
-def _plan(planner: Callable[[Cluster], _Planned], cluster: Cluster) -> _Planned:
+def _plan[Planned](planner: Callable[[Cluster], Planned], cluster: Cluster) -> Planned:
     try:
         with recording_cause():
             return planner(cluster)

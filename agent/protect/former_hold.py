@@ -1,7 +1,5 @@
 """Starts a new hierarchy that has the name of a deleted one, whose stop the voters still remember."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 

@@ -4,8 +4,6 @@ Invariants:
 - The short form omits only the TOML and the sentences whose topic is "detail". Any other line is shown.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 import textwrap

@@ -10,8 +10,6 @@ Invariants:
 - A rollback never stops an application that works, and releases the standbys only after this node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import nullcontext
 from functools import partial

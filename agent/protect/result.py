@@ -1,7 +1,5 @@
 """Waits for evidence that a protected service is healthy and that its standbys are ready, and reports it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace

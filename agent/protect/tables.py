@@ -1,7 +1,5 @@
 """Renders the commented TOML tables that `kage protect` appends, and parses its `--check` and `--mirror`."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -1,7 +1,5 @@
 """The advice of `kage init` and `kage join` about ports that this host's firewall blocks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from agent.doctor.contract import DoctorOutcome, DoctorVerdict

@@ -5,8 +5,6 @@ Invariants:
   key only if the cluster is certainly unused (see `redo`).
 """
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 import time

@@ -1,7 +1,5 @@
 """Completes the arguments of `kage init` with facts about this host. It needs no AWS permission."""
 
-from __future__ import annotations
-
 import socket
 from collections import Counter
 from collections.abc import Sequence

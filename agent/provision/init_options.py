@@ -1,7 +1,5 @@
 """The options of `kage init`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -15,8 +15,6 @@ Invariants:
   so no vote has been granted under the former name.
 """
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import os
@@ -91,7 +89,7 @@ def current_offer(socket: Path) -> Offer | None:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
                 return decode_json(file.read(), type=Offer)
-    except (FileNotFoundError, msgspec.MsgspecError):
+    except FileNotFoundError, msgspec.MsgspecError:
         return None
     return None
 

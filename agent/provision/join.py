@@ -7,8 +7,6 @@ Invariants:
 - A plan never replaces the configuration, key or state of a different cluster, even with `--yes`.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from contextlib import suppress

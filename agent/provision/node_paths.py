@@ -1,7 +1,5 @@
 """The places of a node's files, which `kage init`, `kage join` and the invitations share."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -7,8 +7,6 @@ Invariants:
 - The configuration is removed after the state, so an interrupted command finds the same cluster again.
 """
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from functools import partial

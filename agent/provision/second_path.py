@@ -1,7 +1,5 @@
 """Checks that this host's routes let the comm path of `kage init --second-path` work on its own."""
 
-from __future__ import annotations
-
 from agent.config.aws_setup import SECOND_PATH
 from agent.config.model import Config
 from agent.doctor.contract import DoctorOutcome, FactUnavailableError

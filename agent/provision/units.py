@@ -5,8 +5,6 @@ Invariants:
 - systemd is used only with the default paths, because the units know no others.
 """
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import dataclass
 from functools import partial

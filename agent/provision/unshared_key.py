@@ -6,8 +6,6 @@ Invariants:
 - The record applies to one content of the key file only.
 """
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

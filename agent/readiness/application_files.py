@@ -1,7 +1,5 @@
 """The files, code and packages on which each hierarchy relies, for the readiness check and for copies."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Warns before a certificate of the console or of an application expires on this node, whatever its role."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -104,7 +102,7 @@ def _imminent_expiry(path: Path) -> datetime | None:
     """
     try:
         leaf, *others = read_certificates(path) if path.is_file() else []
-    except (OSError, ValueError):  # The file is unreadable, or has no certificate.
+    except OSError, ValueError:  # The file is unreadable, or has no certificate.
         return None
     if others and all(root.issuer == root.subject for root in (leaf, *others)):
         return None  # A bundle of trusted roots stays useful when one of them expires.
@@ -135,6 +133,6 @@ def _find_intermediate(leaf: Certificate, others: Sequence[Certificate]) -> Cert
         issuers = [other for other in others if other.subject == leaf.issuer]
         if any(issuer.issuer == issuer.subject for issuer in issuers):
             return None  # The clients have their own copy of a root.
-    except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+    except ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType:
         return None  # The names and the extensions are parsed only on access.
     return max(issuers, key=_EXPIRY, default=None)

@@ -10,8 +10,6 @@ Invariants:
 - A standby that gets no response from AWS is reported as not ready.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Gives each finding of a readiness check its row in the table of checks, and sorts problems from notes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 

@@ -5,8 +5,6 @@ Invariants:
 - A search that fails makes the readiness unknown. Like a hazard itself, that prevents no return.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace

@@ -10,12 +10,10 @@ Invariants:
 - A standby repeats its problems until the current run of each peer's agent has acknowledged them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from itertools import chain, repeat
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -28,8 +26,6 @@ from agent.core.node import Node
 from agent.core.text.phrases import Phrase, map_values
 
 MAX_PROBLEMS, MAX_PROBLEM_CHARS = 3, 300  # The limits for each hierarchy. `kage ready` shows everything.
-
-_T = TypeVar("_T")
 
 
 class KnownProblem(NamedTuple):
@@ -67,7 +63,9 @@ class KnownShortfalls:
     def details_of(self, node: str, hierarchy: str) -> list[KnownProblem]:
         """Return the result of `problems_of` together with the translatable forms."""
         phrases = self._by_node[node].phrases.get(hierarchy, []) if node in self._by_node else []
-        return list(map(KnownProblem, self.problems_of(node, hierarchy), chain(phrases, repeat(None))))
+        return list(
+            map(KnownProblem, self.problems_of(node, hierarchy), chain(phrases, repeat(None)), strict=False)
+        )
 
     def publish(
         self, problems: dict[str, list[str]], phrases: Mapping[str, Sequence[Phrase | None]] | None = None
@@ -118,7 +116,7 @@ class KnownShortfalls:
             self._by_node[announcement.node] = announcement
 
 
-def _abridge(by_hierarchy: Mapping[str, Sequence[_T]]) -> dict[str, list[_T]]:
+def _abridge[T](by_hierarchy: Mapping[str, Sequence[T]]) -> dict[str, list[T]]:
     return {
         name: [map_values(entry, lambda text: text[:MAX_PROBLEM_CHARS]) for entry in entries[:MAX_PROBLEMS]]
         for name, entries in by_hierarchy.items()

@@ -1,7 +1,5 @@
 """Reports packaged files in the replicated data that are older than the owner's installed package."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ Invariants:
 - A missing or damaged file means "not checked yet". It never keeps the agent from starting.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The times at which a standby checks its readiness for one hierarchy without being asked."""
 
-from __future__ import annotations
-
 from agent.core.enums import ReadinessState
 
 CHECK_INTERVAL_S = 300.0

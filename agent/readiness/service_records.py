@@ -11,8 +11,6 @@ Invariants:
 - A node claims that it has never served a hierarchy only if its record covers all of the hierarchy's terms.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

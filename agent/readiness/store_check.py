@@ -5,8 +5,6 @@ Invariants:
 - Its result is a condition and a part of readiness. The core never receives it, so it changes no vote.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from functools import partial

@@ -7,8 +7,6 @@ Invariants:
   them.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Callable
 from contextlib import suppress

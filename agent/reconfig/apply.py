@@ -16,8 +16,6 @@ Invariants:
   difference.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections import Counter

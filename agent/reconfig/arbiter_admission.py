@@ -1,7 +1,5 @@
 """Checks that a cluster may start to use an arbiter's records, and releases them when it is destroyed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 
@@ -37,7 +35,7 @@ async def check_change(arbiter: Arbiter | None, before: Config, after: Config) -
             holder = await _require_own(arbiter, after, added)
     except ForeignClusterError as error:
         return message("arbiter-foreign", problem=error.text, remedy=error.remedy)
-    except (ArbiterError, TimeoutError):
+    except ArbiterError, TimeoutError:
         return message("cluster-id-unverified") if has_new_id else None
     # A node that started with a wrong ID may adopt the one that the arbiter confirms.
     is_confirmed = holder is not None and holder.id == after.cluster_id

@@ -8,8 +8,6 @@ Invariants:
   are killed during it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import closing, suppress

@@ -4,8 +4,6 @@ Only a stopped hierarchy can be deleted, and the core retains that stop in case 
 an operator ends it, because no rule can tell a corrected hierarchy from a new one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from agent.core.effects import Kind, Notice, Severity, notify

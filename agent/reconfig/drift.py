@@ -9,8 +9,6 @@ Invariants:
 - A peer configuration that cannot be parsed blocks no takeover.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence

@@ -6,8 +6,6 @@ watched directory, so this module polls the path instead. A file that is briefly
 the middle of a replacement.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Iterator

@@ -9,8 +9,6 @@ Invariants:
 - If only some survivors have activated the change, the same command on another survivor completes it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 

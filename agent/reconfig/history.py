@@ -10,8 +10,6 @@ Invariants:
 - A cluster-wide version is on disk, in the history or as the pending version, before it is activated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

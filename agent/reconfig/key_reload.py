@@ -4,8 +4,6 @@ Invariants:
 - New keys are saved in the state directory, for the next start, before they are activated.
 """
 
-from __future__ import annotations
-
 from agent.api.reports.condition_view import KEY_FILE
 from agent.comm import keys
 from agent.comm.comm import Comm

@@ -3,8 +3,6 @@
 The coordinator's own node takes part in the same way as its peers. `protocol` makes the decisions.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """The result of a configuration change for the operator, built from the responses of the nodes."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field

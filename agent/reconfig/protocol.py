@@ -11,8 +11,6 @@ Invariants:
   change has cancelled it on a node that was waiting to restart for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 from enum import Enum

@@ -1,7 +1,5 @@
 """Recording and reporting of a changed configuration file or key file that was rejected."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 

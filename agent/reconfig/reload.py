@@ -12,8 +12,6 @@ Invariants:
 - An unexpected failure between stopping resources for a change and activating it terminates the agent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time
@@ -318,7 +316,7 @@ class Reloader:
         """Return whether the configuration file differs from the active text or cannot be read."""
         try:
             return await self._disk.run(lambda: read_text(self._source)) != self._context.config.text
-        except (ConfigError, OSError):
+        except ConfigError, OSError:
             return True
 
     async def handle_file_change(self, *, allow: Collection[str] = ()) -> None:

@@ -6,8 +6,6 @@ Invariants:
 - A version's number is local to a node, so a caller that gives the digest too never gets another version.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from agent.api.requests.overrides import DETACH_DATA

@@ -13,8 +13,6 @@ Invariants:
   configuration and waits for its turn again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -9,8 +9,6 @@ Such a change is accepted if the owners of all running hierarchies already use i
 this node was merely down while the cluster changed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Iterator, Mapping

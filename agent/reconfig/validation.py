@@ -1,7 +1,5 @@
 """Read-only validation of whether a new configuration can replace the active one, and with what effects."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial

@@ -4,8 +4,6 @@ An owner that needs a stopping voter pins its hierarchies (`agent.core.policy.pl
 do that while it is stopping too, or cannot write its state, so the voter then postpones its restart.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 
 from agent.comm.rpc import TEXT, Codec, Method

@@ -5,8 +5,6 @@ Invariants:
 - Only the node that created a task applies the operator's decision, and it applies at most one.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial

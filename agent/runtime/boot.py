@@ -5,8 +5,6 @@ Invariants:
 - A host without systemd, or whose systemd cannot be queried, counts as booted.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

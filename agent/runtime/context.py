@@ -5,8 +5,6 @@ are not in the context, and neither are the checks before a move. The compositio
 only to the service that needs it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from pathlib import Path

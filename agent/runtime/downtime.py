@@ -1,7 +1,5 @@
 """The startup notice, which reports how long this node's resources went unmonitored without an agent."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from pathlib import Path

@@ -6,8 +6,6 @@ Invariants:
 - A step that raises an exception is the last one, because the node's state may be half updated.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -6,8 +6,6 @@ Invariants:
 - Requests run as background tasks, so the caller never waits for a result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

@@ -8,8 +8,6 @@ Invariants:
 - A footprint outlasts the processes from which it was taken, but not a change of the resource's identity.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """The gauges that a node derives from the core's state and publishes to CloudWatch."""
 
-from __future__ import annotations
-
 from agent.core.enums import PeerStanding, Phase
 from agent.core.node import Node
 from agent.core.policy.conditions import may_be_clone

@@ -1,7 +1,5 @@
 """Identification of the host independently of its name and its boot disk, to detect cloned nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

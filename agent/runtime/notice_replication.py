@@ -11,8 +11,6 @@ Invariants:
 - An unresponsive peer delays a query by at most `REFRESH_TIMEOUT_S`, and does not hide other nodes' notices.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

@@ -6,8 +6,6 @@ the requests through a few, and would outlast the leases that they renew.
 Invariant: a slow request gives up its slot after `hold_s`, so a hung arbiter delays a request only briefly.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

@@ -8,8 +8,6 @@ Invariants:
 - No failover decision depends on a probe.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The components through which an agent reaches its host and its arbiter, as one replaceable bundle."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from pathlib import Path

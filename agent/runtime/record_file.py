@@ -5,13 +5,10 @@ Invariants:
 - The records of a file that is read late are merged, and never overwritten.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from agent.core.effects import Kind, Notice, Severity, notify
 from agent.core.ids import HierarchyId
@@ -23,27 +20,26 @@ from agent.system.clock import boottime_ms
 DISK_TIMEOUT_S = 3.0
 SAVE_RETRY_S = 60.0
 
-_Record = TypeVar("_Record")
 _log = logging.getLogger(__name__)
 
 
-class RecordFile(Generic[_Record]):
+class RecordFile[Record]:
     """A file of immutable records, which is rewritten only when they change."""
 
     def __init__(
         self,
         path: Path,
-        schema: type[dict[HierarchyId, _Record]],
+        schema: type[dict[HierarchyId, Record]],
         *,
         store: StoreKind = StoreKind.READINESS,  # All record files have the same rule.
-        merge: Callable[[dict[HierarchyId, _Record]], None] | None = None,
+        merge: Callable[[dict[HierarchyId, Record]], None] | None = None,
         emit: Emit | None = None,
     ) -> None:
         """Prepare the access. `merge` receives the stored records, whenever their read ends."""
         self._merge = merge
-        self._records = dict[HierarchyId, _Record]()
+        self._records = dict[HierarchyId, Record]()
         # Without `merge`, the stored records are preserved until `load` has returned them.
-        self._unclaimed = dict[HierarchyId, _Record]()
+        self._unclaimed = dict[HierarchyId, Record]()
         self._save_at_s = 0.0
         self._file = DocumentFile(
             store,
@@ -60,7 +56,7 @@ class RecordFile(Generic[_Record]):
         """Return whether the read has ended. A missing or unusable file then counts as empty."""
         return self._file.is_read
 
-    async def load(self) -> dict[HierarchyId, _Record]:
+    async def load(self) -> dict[HierarchyId, Record]:
         """Return the records that have not been passed to `merge`. A slow read continues afterwards."""
         await self._file.load()
         self._records = self._unclaimed | self._records
@@ -71,7 +67,7 @@ class RecordFile(Generic[_Record]):
         """Wait until the read has ended."""
         await self._file.wait_until_read()
 
-    async def save(self, records: Mapping[HierarchyId, _Record]) -> None:
+    async def save(self, records: Mapping[HierarchyId, Record]) -> None:
         """Write the records if they have changed. A failure is logged, and a later call retries."""
         if self._merge is not None and not self.is_read:
             self._file.start_reading()
@@ -85,7 +81,7 @@ class RecordFile(Generic[_Record]):
             _log.warning("Cannot write %s for the agent's next run: %s", self._file.path, error.strerror)
             self._save_at_s = time.monotonic() + SAVE_RETRY_S
 
-    def _receive(self, stored: dict[HierarchyId, _Record]) -> None:
+    def _receive(self, stored: dict[HierarchyId, Record]) -> None:
         if self._merge is None:
             self._unclaimed = stored
         else:

@@ -5,8 +5,6 @@ another source, such as a parser, a kit, the core or a peer. The API and the RPC
 the English text.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import msgspec

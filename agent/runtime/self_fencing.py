@@ -11,8 +11,6 @@ Invariants:
 - A lost guardian or watchdog raises an alarm, and is replaced as soon as possible.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

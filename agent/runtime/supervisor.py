@@ -6,8 +6,6 @@ Invariants:
 - A series of failures of one task raises one alarm, and a second one if it endangers a takeover.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

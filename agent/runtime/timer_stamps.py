@@ -3,8 +3,6 @@
 Both sides keep the later time, so the order and the repetition of exchanges do not matter.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import msgspec

@@ -4,8 +4,6 @@ Invariants:
 - No method changes the core's state or returns a mutable part of it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from copy import copy
 from dataclasses import dataclass

@@ -1,16 +1,11 @@
 """Sums the statistics of a self-balancing load balancer over its gateways."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
-from typing import TypeVar
 
 from msgspec.structs import replace
 
 from agent.api.reports.balancers import ClassView, PoolDetails, PoolMemberView
-
-Row = TypeVar("Row", PoolMemberView, ClassView)
 
 
 def sum_gateways(owner: PoolDetails, gateways: Collection[PoolDetails]) -> PoolDetails:
@@ -35,7 +30,7 @@ def sum_gateways(owner: PoolDetails, gateways: Collection[PoolDetails]) -> PoolD
     )
 
 
-def _sum_rows(
+def _sum_rows[Row: (PoolMemberView, ClassView)](
     rows: Iterable[Row], parts: Iterable[Row], *, counters: Sequence[str], means: Sequence[str]
 ) -> list[Row]:
     """Replace the `counters` of each row by their sums, and weight its `means` by the first counter."""

@@ -5,8 +5,6 @@ socket for the web console. Every response except the metrics and the event stre
 or `{"error": …, "hint": …}` with a matching HTTP status. Every wait has a timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import difflib  # noqa: F401 (a mistyped name must not make the event loop import it)
 import grp
@@ -94,6 +92,6 @@ def _prepare_socket_directory(directory: Path) -> int | None:
     try:
         group = grp.getgrnam(CONSOLE_GROUP).gr_gid
         os.chown(directory, -1, group)
-    except (KeyError, PermissionError):
+    except KeyError, PermissionError:
         return None
     return group

@@ -1,7 +1,5 @@
 """Declarative definition of API operations, from which both the routes and the OpenAPI document are built."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Reads the query parameters of a request."""
 
-from __future__ import annotations
-
 from starlette.requests import Request
 
 from agent.api.transport.responses import HttpError

@@ -5,8 +5,6 @@ Invariants:
 - Each node exports only its own view of the cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, filterfalse
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Builds the API's route table by connecting each group of endpoints to the services that it needs."""
 
-from __future__ import annotations
-
 from starlette.requests import Request
 from starlette.responses import Response
 

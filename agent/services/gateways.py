@@ -6,8 +6,6 @@ Even then, flows must be replicated, and a failed gateway or backend must lose i
 Invariant: a peer that does not respond delays neither the other peers' reports nor this node's decisions.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import suppress

@@ -5,8 +5,6 @@ Invariants:
 - The simulation yields to the event loop every few milliseconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace

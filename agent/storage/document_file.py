@@ -9,15 +9,12 @@ Invariants:
 - However often they ask, all callers together wait for one read for at most one timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -31,13 +28,12 @@ from agent.system.files.atomic_file import replace_file
 READ_TIMEOUT_S = 3_600.0  # A read is repeated after this time, but only once its thread has returned.
 RETRY_S = 1.0
 
-T = TypeVar("T")
 Emit = Callable[[Kind, Severity, Text], None]
 
 _log = logging.getLogger(__name__)
 
 
-class DocumentFile(Generic[T]):
+class DocumentFile[T]:
     """The file of one owner. Use it only on the event loop."""
 
     def __init__(

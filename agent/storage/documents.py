@@ -6,8 +6,6 @@ Invariants:
 - Valid JSON of another shape is not damaged, because a later release may have written it. It stays in place.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import os
@@ -15,7 +13,6 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from functools import lru_cache
 from pathlib import Path
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -26,7 +23,6 @@ READ_ATTEMPTS = 3
 MAX_SET_ASIDE = 10  # The number of copies of one file that may be set aside.
 _HOST_ERRNOS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EAGAIN})
 
-T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 
@@ -45,7 +41,7 @@ class DamagedDocumentError(msgspec.DecodeError):
 
 
 @dataclass(frozen=True)
-class Document(Generic[T]):
+class Document[T]:
     """The result of reading a stored file. It has a content only if the file is valid."""
 
     path: Path
@@ -72,7 +68,7 @@ class Document(Generic[T]):
             raise self.error
 
 
-def inspect_document(path: Path, schema: type[T], *, max_bytes: int | None = None) -> Document[T]:
+def inspect_document[T](path: Path, schema: type[T], *, max_bytes: int | None = None) -> Document[T]:
     """Read a document on behalf of a program that does not own it. Nothing is raised, logged or renamed."""
     try:
         data = _read_with_retries(path, max_bytes)
@@ -91,7 +87,7 @@ def inspect_document(path: Path, schema: type[T], *, max_bytes: int | None = Non
         return Document(path, DocumentState.DAMAGED, error=error)
 
 
-def read_document(
+def read_document[T](
     store: StoreKind, path: Path, schema: type[T], *, max_bytes: int | None = None
 ) -> Document[T]:
     """Read a document, and apply the rule of its store if it cannot be used. Log such a file by name.
@@ -115,7 +111,7 @@ def read_document(
     return set_aside(document)
 
 
-def set_aside(document: Document[T]) -> Document[T]:
+def set_aside[T](document: Document[T]) -> Document[T]:
     """Rename an unusable file to NAME.damaged if possible, log the result, and return it."""
     path = document.path
     suffixes = ["damaged", *(f"damaged-{number}" for number in range(2, MAX_SET_ASIDE + 1))]

@@ -7,8 +7,6 @@ Invariants:
 - Events that cannot be written are dropped with a warning. A new file is started when writing resumes.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

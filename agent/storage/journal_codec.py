@@ -10,8 +10,6 @@ Invariants:
   otherwise report every decision as different.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Sequence
 from dataclasses import fields
@@ -198,7 +196,7 @@ def read_agent_version(line: bytes) -> str:
     """Return the agent version in a journal header, ignoring all other fields, or "" if it has none."""
     try:
         return decode_json(line, type=_VersionHeader).kagemusha
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return ""
 
 

@@ -1,7 +1,5 @@
 """The file that records which node a state directory belongs to, so that a clone can be recognised."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

@@ -7,8 +7,6 @@ Invariants:
 - Notices that a later version wrote are shown and preserved, even if they contain unknown enum values.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -223,7 +221,7 @@ def read_notice_file(path: Path) -> FileContents:
             decoded = decode_json(line, type=_Line)
             newest = max(newest, decoded.id)
             notices.append(_to_notice(decoded))
-        except (msgspec.MsgspecError, UnicodeDecodeError):
+        except msgspec.MsgspecError, UnicodeDecodeError:
             continue  # Skip a line that a crash truncated.
     return FileContents(notices, newest, len(lines), bool(content) and not content.endswith(b"\n"))
 

@@ -1,7 +1,5 @@
 """Implements `kage replay`, which runs the core on a recorded journal and shows each decision."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -10,8 +10,6 @@ Invariants:
 - The writer reports `Persisted` only after the store has saved that exact record. It also reports failures.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sqlite3
@@ -21,7 +19,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, fields
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -33,7 +30,6 @@ from agent.system.blocking import DiskRunner
 from agent.system.processes.realtime import raise_thread_priority
 from agent.system.text import shell_word
 
-T = TypeVar("T")
 FORMAT = 1  # The format of the stored row. This version must not read a row in any other format.
 SAVE_TIMEOUT_S = 5.0
 
@@ -90,7 +86,7 @@ class Store:
         with suppress(OSError, sqlite3.Error):  # All saved state is already on disk.
             await self._disk.run(self._close)
 
-    async def _run_in_disk_thread(self, work: Callable[[], T]) -> T:
+    async def _run_in_disk_thread[T](self, work: Callable[[], T]) -> T:
         try:
             return await self._disk.run(work)
         # The disk is full or read-only, the file is locked, or I/O failed.

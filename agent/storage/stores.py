@@ -4,8 +4,6 @@
 this table.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto, unique
 
 

@@ -6,8 +6,6 @@ Invariants:
 - An address counts as missed only on evidence: a unit listens elsewhere, and nothing is known to cover it.
 """
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 
 import msgspec

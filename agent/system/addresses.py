@@ -1,7 +1,5 @@
 """Determines whether an IP address is configured on this host."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

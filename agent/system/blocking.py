@@ -5,20 +5,16 @@ Invariants:
 - The number of calls that hang at a time is bounded, and none keeps the process from exiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any
 
 from agent.system.threads import SPARE_THREADS
 
-T = TypeVar("T")
 
-
-async def shielded(future: asyncio.Future[T]) -> T:
+async def shielded[T](future: asyncio.Future[T]) -> T:
     """Await a future that continues if the caller is cancelled, and whose error is then discarded.
 
     Since Python 3.14, `asyncio.shield` logs such an error with a traceback, even if it is expected.
@@ -48,7 +44,7 @@ class DiskRunner:
         """Return the number of unfinished disk operations, which is 0 or 1."""
         return self._runner.pending_count
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Run `work` in a thread after all earlier operations, and return its result or raise its exception.
 
         Raise TimeoutError (an OSError with a strerror) when the timeout expires, or immediately if an earlier
@@ -86,7 +82,7 @@ class BlockingRunner:
         self._pending = {future for future in self._pending if not future.done()}
         return len(self._pending)
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Run `work` in a thread, and return its result or raise its exception.
 
         Raise TimeoutError (an OSError with a strerror) when the timeout expires, or immediately if
@@ -106,7 +102,7 @@ class BlockingRunner:
             reason = f"{self._name} did not respond within {self._timeout_s:g} s"
             raise TimeoutError(errno.ETIMEDOUT, reason) from error
 
-    def _start_thread(self, work: Callable[[], T]) -> Future[T]:
+    def _start_thread[T](self, work: Callable[[], T]) -> Future[T]:
         """Start `work` in a daemon thread, which, unlike a thread pool's thread, does not delay process
         exit.
         """
@@ -123,7 +119,7 @@ class QueueingRunner(BlockingRunner):
         super().__init__(name, timeout_s=timeout_s, max_pending=max_pending)
         self._turns = asyncio.Semaphore(max_pending)
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Run `work` in a thread once one is free. The call of a cancelled caller keeps its turn."""
         await self._turns.acquire()
         call = asyncio.ensure_future(super().run(work))

@@ -1,7 +1,5 @@
 """The system clocks and the boot ID, from which the runtime takes the timestamps of core events."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

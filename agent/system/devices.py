@@ -1,7 +1,5 @@
 """Finds a network device by its address, because its name depends on the image and the instance type."""
 
-from __future__ import annotations
-
 import socket
 
 import psutil

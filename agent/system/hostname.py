@@ -1,7 +1,5 @@
 """Identification of the cluster node that this host is."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Collection, Iterable
 from ipaddress import IPv4Address, IPv6Address

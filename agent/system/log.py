@@ -8,8 +8,6 @@ Invariants:
   support bundle can omit it.
 """
 
-from __future__ import annotations
-
 import logging
 import logging.handlers
 import os

@@ -1,7 +1,5 @@
 """The place of the manual in this installation, for messages that refer to one of its pages."""
 
-from __future__ import annotations
-
 import site
 import sys
 from pathlib import Path

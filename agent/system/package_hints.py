@@ -1,7 +1,5 @@
 """Advice on how to install a missing program, with this host's package manager and package names."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Literal, NamedTuple

@@ -1,7 +1,5 @@
 """The default paths of the configuration, the key, the state and the agent's socket."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 CONFIG = "/etc/kagemusha/cluster.toml"

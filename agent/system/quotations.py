@@ -3,8 +3,6 @@
 The functions cut no line, so the caller can still mask every secret in the result.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence
@@ -78,7 +76,7 @@ def _replace_json(text: str) -> str:
             continue
         try:
             document, end = json.JSONDecoder().raw_decode(text, start)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             continue
         parts += [text[position:start], _summarize_json(document)]
         position = end

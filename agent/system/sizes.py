@@ -1,7 +1,5 @@
 """Formats sizes for messages."""
 
-from __future__ import annotations
-
 
 def format_bytes(count: float) -> str:
     """Format a byte count in binary units with about three digits, such as "812 B" or "5.7 GiB"."""

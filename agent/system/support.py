@@ -1,7 +1,5 @@
 """Detection of the operating systems and modes in which the agent cannot run."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

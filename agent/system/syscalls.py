@@ -5,8 +5,6 @@ portable distributions build against old headers, so their Python lacks these wr
 kernel. Each function here uses Python's wrapper if there is one, and otherwise calls the C library.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

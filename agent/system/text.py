@@ -5,8 +5,6 @@ Invariants:
 - Sanitized text cannot forge an entry in a line-oriented log.
 """
 
-from __future__ import annotations
-
 import shlex
 from json import detect_encoding
 

@@ -8,8 +8,6 @@ Invariants:
 - A new thread inherits the starter's real-time priority, and sets its own priority before it does any work.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import queue
@@ -20,12 +18,9 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from agent.system.processes.realtime import set_worker_priority, share_thread_priority
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 MAX_SPARE_THREADS = 2  # For each priority.
 
@@ -76,7 +71,7 @@ class ThreadStarter:
 STARTER = ThreadStarter()
 
 
-def start_thread(
+def start_thread[T](
     name: str, work: Callable[[], T], set_priority: Callable[[], None] | None = None
 ) -> Future[T]:
     """Run `work` in a new daemon thread, and return the future of its result, which cannot be cancelled.
@@ -110,7 +105,7 @@ class SpareThreads:
         # The inboxes of the idle threads, by the function that has set their priority.
         self._idle = defaultdict[object, list[queue.SimpleQueue[Callable[[], None] | None]]](list)
 
-    def run(self, name: str, work: Callable[[], T], set_priority: Callable[[], None] | None) -> Future[T]:
+    def run[T](self, name: str, work: Callable[[], T], set_priority: Callable[[], None] | None) -> Future[T]:
         """Do the same as `start_thread`, but in an idle thread if there is one."""
         if not STARTER.is_running:  # A new thread inherits the caller's namespaces, which may have changed.
             return start_thread(name, work, set_priority)
@@ -181,7 +176,7 @@ class ThreadPool(ThreadPoolExecutor):
         self._is_complete = False  # Whether the pool will need no further thread.
         self._with_starter = set[Future[Any]]()
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Schedule a call, and return the future of its result."""
         work = partial(fn, *args, **kwargs)
         if self._is_complete and not self._with_starter:
@@ -200,7 +195,7 @@ class ThreadPool(ThreadPoolExecutor):
             closed.result()
             super().shutdown()
 
-    def _enqueue(self, future: Future[T], work: Callable[[], T]) -> None:
+    def _enqueue[T](self, future: Future[T], work: Callable[[], T]) -> None:
         # A call stays queued if its thread cannot start, so either a worker or the error claims the future.
         claim = threading.Lock()
 
@@ -218,7 +213,7 @@ class ThreadPool(ThreadPoolExecutor):
         self._with_starter.remove(future)
 
 
-def _resolve(future: Future[T], work: Callable[[], T]) -> None:
+def _resolve[T](future: Future[T], work: Callable[[], T]) -> None:
     try:
         result = work()
     except BaseException as error:  # noqa: BLE001 (passed on to the waiting caller)

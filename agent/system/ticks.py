@@ -1,7 +1,5 @@
 """Common times at which polling loops wake up, because a wake-up costs more than most of their polls."""
 
-from __future__ import annotations
-
 import asyncio
 
 # The event loop can run a timer early by the resolution of its clock, which must not count as another tick.

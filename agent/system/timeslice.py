@@ -4,19 +4,14 @@ Invariants:
 - Heartbeats and other tasks get to run every few milliseconds, and get at least half of the CPU time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Generator
-from typing import TypeVar
 
 SLICE_S, PAUSE_S = 0.001, 0.002
 
-T = TypeVar("T")
 
-
-async def run_in_slices(work: Generator[None, None, T]) -> T:
+async def run_in_slices[T](work: Generator[None, None, T]) -> T:
     """Run the generator `work` in short time slices with pauses in between, and return its return value.
 
     The generator should yield as often as possible, because a slice can end only at a yield.

@@ -1,7 +1,5 @@
 """Tells a `kage` process that what it prints goes into a support bundle, and so must omit certain texts."""
 
-from __future__ import annotations
-
 import os
 from enum import StrEnum
 

@@ -1,7 +1,5 @@
 """Reads and writes the .tar.gz archives of `kage`, such as configuration backups and support bundles."""
 
-from __future__ import annotations
-
 import tarfile
 import time
 import zlib

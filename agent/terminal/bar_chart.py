@@ -1,7 +1,5 @@
 """Renders the steps of a timeline or a plan as a Gantt chart."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from agent.api.reports import TimelineStep

@@ -1,7 +1,5 @@
 """Loads the configuration file for a subcommand, accepting any file that the local agent is running with."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Finds and copies the configuration files in which the standbys of a hierarchy differ from its owner."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path

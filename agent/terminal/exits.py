@@ -1,7 +1,5 @@
 """Exit codes of `kage`."""
 
-from __future__ import annotations
-
 OK = 0
 REFUSED = 1
 USAGE = 2

@@ -3,8 +3,6 @@
 Only KAGE_LANG is used. LANG is ignored because scripts may parse the English output.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 

@@ -1,7 +1,5 @@
 """JSON output, error messages, the progress line, and typed confirmations of irreversible actions."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Renders the predicted outcome of a failure, a command or a configuration change."""
 
-from __future__ import annotations
-
 from agent.api.reports import PlannedHierarchy, PlanReport
 from agent.api.reports.plans import ENDLESS_MS
 from agent.terminal.bar_chart import bar_chart

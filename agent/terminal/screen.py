@@ -5,8 +5,6 @@ that colours and icons convey, is never truncated or wrapped, and has no box-dra
 output is wrapped to the terminal's width.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

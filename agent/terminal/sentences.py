@@ -1,7 +1,5 @@
 """Strings that a terminal prints as they are, and that keep their structure for the console."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any, Literal, Self
 

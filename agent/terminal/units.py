@@ -1,7 +1,5 @@
 """Formats sizes, rates, estimates and the progress of a resync."""
 
-from __future__ import annotations
-
 from agent.api.reports.mirrors import LegDetails
 from agent.core.text.durations import format_seconds
 from agent.system.sizes import format_bytes

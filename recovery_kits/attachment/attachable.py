@@ -1,7 +1,5 @@
 """EC2 API calls that describe, attach, detach and validate an EBS volume or a network interface."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -9,12 +9,10 @@ Invariants:
   the hierarchy, detaches the object.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import abstractmethod
 from collections.abc import Mapping
-from typing import Annotated, Any, ClassVar, Generic, TypeVar
+from typing import Annotated, Any, ClassVar
 
 from msgspec import Meta
 
@@ -27,8 +25,6 @@ from recovery_kits.aws import errors
 from recovery_kits.aws.consistency import ChangeTracker
 from recovery_kits.contract import Check, Finding, Kit, Tools
 
-P = TypeVar("P")
-Device = TypeVar("Device")
 AttachTimeoutMs = Annotated[
     int,
     Meta(
@@ -42,7 +38,7 @@ AttachTimeoutMs = Annotated[
 ]
 
 
-class AttachedKit(Kit[P], Generic[P, Device]):
+class AttachedKit[P, Device](Kit[P]):
     """Base class for a kit that attaches one EC2 object to the active node, where it appears as a device."""
 
     looks_at = ()

@@ -18,20 +18,17 @@ Invariants:
   owner has no effect. The exception is a volume that has since returned to the instance that the call names.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from agent.aws import AwsError
 from agent.aws.stop_detection import StopDetector
 from recovery_kits.aws.retry import with_retries
 from recovery_kits.contract import Ec2, Tools
 
-T = TypeVar("T")
 POLL_INTERVAL_S = 0.5  # The time between Describe calls. Detaching and attaching each take several seconds.
 # The minimum wait for the device after EC2 reports the attachment, even if this exceeds the timeout.
 DEVICE_GRACE_S = 5.0
@@ -121,7 +118,7 @@ class Holder:
         )
 
 
-class Move(Generic[T]):
+class Move[T]:
     """One attempt to attach a volume or network interface to the local instance.
 
     `instance` is the ID of the local instance. `find_device` returns the object's local device, or None while

@@ -5,14 +5,9 @@ Invariants:
   that, the resource stays in service with an alarm, because a move would interrupt the remaining clients.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
-from typing import TypeVar
 
 from recovery_kits.contract import Aws, Finding, Kit, KitError, WorksInPart
-
-P = TypeVar("P")
 
 
 class AccountError(KitError):
@@ -25,7 +20,7 @@ class AccountError(KitError):
         super().__init__(tag, action, reason, missing=True)
 
 
-class AccountKit(Kit[P]):
+class AccountKit[P](Kit[P]):
     """A kit that directs clients to the active node by changing the AWS account."""
 
     async def reassert(self) -> None:

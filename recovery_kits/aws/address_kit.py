@@ -10,11 +10,9 @@ Invariants:
 - `remove` makes no AWS call, because the next owner takes over the address and AWS may be unreachable.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
-from typing import Any, ClassVar, Protocol, TypeVar
+from typing import Any, ClassVar, Protocol
 
 from agent.aws import AwsError, AwsFault
 from recovery_kits.aws import errors
@@ -33,10 +31,7 @@ class EniParameters(Protocol):
     def interface(self) -> str | None: ...
 
 
-P = TypeVar("P", bound=EniParameters)
-
-
-class FloatingAddressKit(AccountKit[P]):
+class FloatingAddressKit[P: EniParameters](AccountKit[P]):
     """The base class for a kit that assigns one IP address to the ENI of the active node."""
 
     brings, looks_at = (), ("network devices",)

@@ -11,8 +11,6 @@ Invariants:
 Source: "Eventual consistency in the Amazon EC2 API" in the EC2 developer guide.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

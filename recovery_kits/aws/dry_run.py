@@ -1,7 +1,5 @@
 """Proves with EC2's `DryRun` that this node may make the changes of a takeover."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterable, Mapping

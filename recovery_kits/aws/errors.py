@@ -1,7 +1,5 @@
 """Converts an `AwsError` into a kit's error, check result or finding, in the same way for all AWS kits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,20 +1,16 @@
 """Retries AWS calls after transient errors, with exponential backoff and full jitter."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from agent.aws import AwsError
 
-T = TypeVar("T")
 MAX_ATTEMPTS = 3  # If all attempts fail with transient errors, the result is unknown.
 BACKOFF_S = 0.2  # the upper bound of the first random delay, which doubles with each attempt
 
 
-async def with_retries(call: Callable[[], Awaitable[T]]) -> T:
+async def with_retries[T](call: Callable[[], Awaitable[T]]) -> T:
     """Await `call`, making up to `MAX_ATTEMPTS` attempts while it fails with a transient AwsError.
 
     Raise the last AwsError if no attempt succeeds.

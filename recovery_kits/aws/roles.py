@@ -1,7 +1,5 @@
 """The parameter type for an IAM role that an AWS kit assumes to change objects in another account."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

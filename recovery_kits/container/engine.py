@@ -4,8 +4,6 @@ Invariant: a container counts as absent only if the engine returns an empty list
 does not respond, an exception is raised instead.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from agent.decoding import decode_json

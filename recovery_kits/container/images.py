@@ -3,8 +3,6 @@
 Functions may raise CommandFailed or OSError.
 """
 
-from __future__ import annotations
-
 from recovery_kits.contract import Run
 from recovery_kits.sdk.output import read_output
 

@@ -8,8 +8,6 @@ Invariants:
 - Without the engine, `remove` succeeds only if it is certain that nothing of the container runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import signal
@@ -259,7 +257,7 @@ class ContainerKit(Kit[ContainerParameters], VerifiesTakeover, ShowsWorkload, Le
             return [Finding(f"{engine} is not responding: {error}", f"systemctl enable --now {engine}")]
         try:
             await self.tools.run(engine, "image", "inspect", "--format", "{{.Id}}", image)
-        except (CommandFailed, OSError):
+        except CommandFailed, OSError:
             return [Finding(f"the image {image} is not present on this node", f"{engine} pull {image}")]
         return []
 
@@ -425,7 +423,7 @@ class ContainerKit(Kit[ContainerParameters], VerifiesTakeover, ShowsWorkload, Le
         name, engine = self.parameters.name, self.parameters.engine
         try:
             await self.tools.run(engine, "logs", "--tail", str(LOG_LINES), name, log=lines.append)
-        except (CommandFailed, OSError):
+        except CommandFailed, OSError:
             return []
         return lines
 

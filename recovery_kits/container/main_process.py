@@ -6,8 +6,6 @@ Invariants:
   empty, or if it has none and the init process of its PID namespace has exited.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

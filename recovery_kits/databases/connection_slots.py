@@ -7,8 +7,6 @@ Invariants:
 - The usage never changes the result of a check, because neither a restart nor a move adds a slot.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable

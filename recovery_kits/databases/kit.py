@@ -10,8 +10,6 @@ Invariants:
 - A remove always begins with a clean shutdown, and reports a forced stop to operators if it has to escalate.
 """
 
-from __future__ import annotations
-
 import asyncio
 import pwd
 import signal
@@ -21,7 +19,7 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Annotated, ClassVar, Generic, TypeVar
+from typing import Annotated, ClassVar
 
 from msgspec import Meta
 
@@ -163,11 +161,8 @@ class Installation:
         return [Same("user", self.user)]
 
 
-Installed = TypeVar("Installed", bound=Installation)
-
-
-class DatabaseKit(
-    Kit[DatabaseParameters], ServesClients, RunsUnit, ShowsWorkload, LeavesTraces, Generic[Installed]
+class DatabaseKit[Installed: Installation](
+    Kit[DatabaseParameters], ServesClients, RunsUnit, ShowsWorkload, LeavesTraces
 ):
     """Base class for kits that run one database server whose data directory moves with the hierarchy."""
 

@@ -4,8 +4,6 @@ The functions read the host's socket tables, which grow with the number of conne
 worker thread and not in every check.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import suppress

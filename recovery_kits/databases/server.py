@@ -9,8 +9,6 @@ Invariants:
   server out of the resource's control group.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pwd

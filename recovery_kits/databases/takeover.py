@@ -1,7 +1,5 @@
 """Helpers with which the database kits state what a takeover of their server needs."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Collection, Iterable, Sequence

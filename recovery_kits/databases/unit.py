@@ -3,8 +3,6 @@
 systemctl does not wait for the jobs, so that the kit can follow the progress of a recovery or a shutdown.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -4,8 +4,6 @@ Invariants, in addition to those of `recovery_kits.attachment.kit`:
 - `remove` succeeds only if nothing on this node holds the device exclusively and its buffers are flushed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass

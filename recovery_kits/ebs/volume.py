@@ -1,7 +1,5 @@
 """Parsing of EC2's description of an EBS volume, and the arguments to attach and detach the volume."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Parsing of the Elastic IP addresses in an EC2 DescribeAddresses response."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from ipaddress import IPv4Address

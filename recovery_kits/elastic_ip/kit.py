@@ -3,8 +3,6 @@
 The actions and their invariants are defined in `recovery_kits.aws.address_kit`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from ipaddress import IPv4Address

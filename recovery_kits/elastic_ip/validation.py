@@ -1,7 +1,5 @@
 """Checks that `kage check` runs on an Elastic IP, its ENI and its VPC. Each finding includes a remedy."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from ipaddress import IPv4Address
 from typing import Any

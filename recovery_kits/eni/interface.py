@@ -1,7 +1,5 @@
 """Parsing of EC2's description of a network interface, and the arguments to attach and detach it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -7,8 +7,6 @@ Invariants, in addition to those of `recovery_kits.attachment.kit`:
 - `remove` sets the link down, so the interface carries no traffic although it stays attached.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path

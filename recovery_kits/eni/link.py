@@ -4,8 +4,6 @@ Invariants:
 - Only files under /sys are read, so the lookup cannot block on the network or on a disk.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

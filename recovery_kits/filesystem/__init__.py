@@ -1,7 +1,5 @@
 """The `filesystem` recovery kit, which mounts a filesystem on the active node."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:

@@ -1,7 +1,5 @@
 """Determines which processes end when the applications above a filesystem are stopped."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection

@@ -4,8 +4,6 @@ Invariant: the search reads only what the kernel reports without waiting for a d
 process that has only mapped a file.
 """
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Collection, Sequence

@@ -4,8 +4,6 @@ Invariants:
 - The agent process accesses only paths under /dev and /sys in this module, so a hung disk cannot block it.
 """
 
-from __future__ import annotations
-
 import os
 import posixpath
 from collections.abc import Sequence

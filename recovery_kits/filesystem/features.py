@@ -5,8 +5,6 @@ The baseline is Linux 5.14, the oldest kernel that can run a mirror.
 Sources: the kernel's fs/xfs/libxfs/xfs_format.h and Documentation/filesystems/ext4/super.rst.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Iterator, Mapping, Sequence

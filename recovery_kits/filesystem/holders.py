@@ -14,8 +14,6 @@ Invariants:
 - The program imports neither the kit nor a library, because it starts while the service is down.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

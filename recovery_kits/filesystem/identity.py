@@ -1,7 +1,5 @@
 """Identifies the source of a mount, so that two nodes can tell whether they would mount the same data."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from recovery_kits.contract import Run, Storage

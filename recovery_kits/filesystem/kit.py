@@ -9,8 +9,6 @@ Invariants:
   the device as an error. Only `force_remove` unmounts those as well.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os
@@ -394,7 +392,7 @@ class FilesystemKit(
             return
         try:
             await self.tools.run("fsfreeze", "--unfreeze", str(self.parameters.mount_point))
-        except (CommandFailed, OSError):
+        except CommandFailed, OSError:
             return  # The filesystem was not frozen.
         self.tools.log(f"unfroze {self.parameters.mount_point}, which had been frozen with fsfreeze")
 

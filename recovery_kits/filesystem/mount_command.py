@@ -3,8 +3,6 @@
 mount follows links, so the owner of a mount point's parent could otherwise have its data mounted over /etc.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

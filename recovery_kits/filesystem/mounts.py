@@ -3,8 +3,6 @@
 Source: proc_pid_mountinfo(5).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace
 from functools import lru_cache

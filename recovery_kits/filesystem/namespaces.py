@@ -4,8 +4,6 @@ The functions read only /proc, but their duration grows with the number of proce
 worker thread. Source: "Unmount semantics" in the kernel's Documentation/filesystems/sharedsubtree.rst.
 """
 
-from __future__ import annotations
-
 import posixpath
 from collections import defaultdict
 from collections.abc import Sequence

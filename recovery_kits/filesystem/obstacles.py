@@ -7,8 +7,6 @@ Invariants:
 - A holder that the stop of another resource may release is never a certain finding.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, replace

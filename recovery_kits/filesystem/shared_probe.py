@@ -6,8 +6,6 @@ Invariants:
 - A mount whose probe has failed or timed out skips none until one passes.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Awaitable, Callable

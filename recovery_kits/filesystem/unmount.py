@@ -3,8 +3,6 @@
 Every access to the filesystem or the device runs in a subprocess, which can be abandoned if the disk hangs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -5,8 +5,6 @@ Invariants:
 - Only `find_usage` can block, because it also reads the memory mappings of a process.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 

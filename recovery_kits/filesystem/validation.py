@@ -1,7 +1,5 @@
 """Checks for problems that would prevent mounting a filesystem, or mount it outside the agent's control."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

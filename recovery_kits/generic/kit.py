@@ -7,8 +7,6 @@ Invariants:
 - A script's output is written to the systemd journal line by line.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from pathlib import Path

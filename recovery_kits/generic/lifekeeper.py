@@ -1,7 +1,5 @@
 """Detection of scripts that depend on LifeKeeper's own libraries or commands."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -6,8 +6,6 @@ which also covers the responses that are still in flight. The generation is the 
 Invariant: a running HAProxy never returns to an earlier generation, which would revive purged entries.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

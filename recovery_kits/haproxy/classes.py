@@ -5,8 +5,6 @@ Invariant: a missed goal is reported once, and only on the basis of a full five-
 Source: HAProxy 2.6, management guide, section 9.3, "show table".
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Mapping, Sequence

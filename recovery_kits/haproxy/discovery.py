@@ -8,8 +8,6 @@ Invariants:
 - A takeover does not wait for AWS if this node has discovered backends before.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Collection, Mapping

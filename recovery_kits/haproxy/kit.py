@@ -9,8 +9,6 @@ Invariants:
 - Unhealthy backends are not a failure of the load balancer, because a failover would not repair them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

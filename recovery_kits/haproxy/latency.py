@@ -1,7 +1,5 @@
 """Compares a backend's response times and errors between two polls, without I/O."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from agent.plan.pools.moving_average import Reading, mean_between

@@ -11,8 +11,6 @@ Invariants:
   the baseline.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 

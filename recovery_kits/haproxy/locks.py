@@ -1,7 +1,5 @@
 """Locks that a resource's old and new kit share, because both run for a while after a reconfiguration."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from weakref import WeakValueDictionary

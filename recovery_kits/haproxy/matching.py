@@ -10,8 +10,6 @@ Invariants:
 The regular expressions need an HAProxy that is built with PCRE, as the distributions' packages are.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from urllib.parse import unquote_to_bytes

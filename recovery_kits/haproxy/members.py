@@ -8,8 +8,6 @@ Invariants:
 Source: HAProxy 2.6, management guide, section 9.1, "Statistics and monitoring".
 """
 
-from __future__ import annotations
-
 import csv
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence

@@ -10,8 +10,6 @@ Invariants:
 - The kernel ends the pause by itself, so an agent that dies during a drain leaves the ports usable.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

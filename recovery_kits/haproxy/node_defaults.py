@@ -1,7 +1,5 @@
 """The node-local default of `trusted_proxies`, which comes from the agent's environment."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from ipaddress import IPv4Network, IPv6Network, ip_network

@@ -11,13 +11,10 @@ Invariants:
   the other nodes may have ended it.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -40,10 +37,7 @@ class Override(msgspec.Struct, frozen=True, kw_only=True):
         return self.until is None or self.until > now
 
 
-OverrideT = TypeVar("OverrideT", bound=Override)
-
-
-class OverrideStore(Generic[OverrideT]):
+class OverrideStore[OverrideT: Override]:
     """Stores the overrides of one kind in a JSON file, keyed by the name of the backend, rule or pool.
 
     Methods may block on disk I/O and raise OSError. A change is on disk when the method returns.

@@ -1,7 +1,5 @@
 """The `haproxy` kit's parameters in cluster.toml. The backends are configured separately, in [pool.NAME]."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from ipaddress import IPv4Network, IPv6Network, ip_address
 from pathlib import Path

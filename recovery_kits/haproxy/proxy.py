@@ -11,8 +11,6 @@ Invariants:
 - If HAProxy's state cannot be determined, the kit kills HAProxy, which guarantees that it serves no clients.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pwd
@@ -221,7 +219,7 @@ class Proxy:
     async def _running_description(self) -> str | None:
         try:
             info = await self.execute("show info")
-        except (FileNotFoundError, ConnectionRefusedError, ConnectionResetError):
+        except FileNotFoundError, ConnectionRefusedError, ConnectionResetError:
             self.last_worker = None
             return None
         if worker := _CURRENT_WORKER.search(info):

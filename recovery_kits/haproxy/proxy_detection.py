@@ -4,8 +4,6 @@ HAProxy counts the requests whose `X-Forwarded-For` it drops. Any client can sen
 is only a hint for the operator, and never changes which sources are trusted.
 """
 
-from __future__ import annotations
-
 import csv
 import re
 

@@ -3,8 +3,6 @@
 Source: HAProxy 2.6, configuration manual, section 2.2.
 """
 
-from __future__ import annotations
-
 
 def quoted(text: object) -> str:
     """Quote a value so that HAProxy's configuration parser reads it as one literal argument."""

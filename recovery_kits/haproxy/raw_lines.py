@@ -4,8 +4,6 @@ Invariant: a raw line cannot start a section, or change the ports, servers and p
 controls.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Sequence
 

@@ -4,8 +4,6 @@ Invariant: the request counter of a class includes every request of that class, 
 response.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from agent.config.schema.balancer_pools import Pool

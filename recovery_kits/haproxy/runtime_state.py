@@ -4,8 +4,6 @@ Invariant: an operator's drain, rule override or cache purge is stored on each n
 survives a restart of HAProxy, the agent or the host. Nodes that missed it merge it later (`EXPORT`, `MERGE`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -7,8 +7,6 @@ Invariants:
 - A hook is completed only after the instance's drain (`agent.plan.pools.drain`) is done in every pool.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 

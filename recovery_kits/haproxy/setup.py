@@ -6,8 +6,6 @@ Invariants:
 - Load balancers on different nodes never communicate without TLS.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Monitors one pool through HAProxy, and drains the backends that should receive no new clients."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -10,8 +10,6 @@ Invariants:
 - After a restart, the agent continues from the weights that are set in HAProxy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import median_low

@@ -6,8 +6,6 @@ Sources: RFC 5227 §3 and RFC 826 (ARP announcement), RFC 4861 §4.4 and §7.2.6
 advertisement), RFC 2464 §7 (multicast over Ethernet).
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from ipaddress import IPv4Address, IPv6Address

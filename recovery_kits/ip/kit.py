@@ -8,8 +8,6 @@ Invariants:
 - If another program deletes the address while the resource is in service, the kit adds it again immediately.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections import deque
@@ -17,7 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from ipaddress import IPv4Address, IPv4Interface, IPv6Address, IPv6Interface
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 from msgspec import Meta
 
@@ -33,7 +31,6 @@ from recovery_kits.linux.connections import ConnectionResetter, check_reset_supp
 from recovery_kits.linux.netlink import MESSAGE_BYTES
 from recovery_kits.linux.surviving_endpoints import read_surviving
 
-T = TypeVar("T")
 # The timeout of a netlink request. The kernel responds within a millisecond unless it is busy with devices.
 NETLINK_TIMEOUT_S = 5.0
 # If the address must be re-added more often than this within the window, its removal is taken as deliberate.
@@ -338,7 +335,7 @@ class IpKit(Kit[IpParameters]):
             return f"no network device has this node's address {self._own_address()}"
         return f"network device {self._device} does not exist"
 
-    async def _run_blocking(self, work: Callable[[], T]) -> T:
+    async def _run_blocking[T](self, work: Callable[[], T]) -> T:
         return await self._kernel.run(work)
 
 

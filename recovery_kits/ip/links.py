@@ -5,8 +5,6 @@ The requests block until the kernel responds, so call them in a worker thread.
 Sources: rtnetlink(7); if_addr.h, if_link.h and rtnetlink.h in include/uapi/linux.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ Sources: RFC 5227 §2.1.1 (ARP probe), RFC 4862 §5.4.2 (duplicate address detec
 (solicited-node address).
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 import time

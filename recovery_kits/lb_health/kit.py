@@ -9,8 +9,6 @@ Invariants:
   running when the agent exits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket
@@ -18,7 +16,7 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv6Address, ip_address
-from typing import Annotated, Any, ClassVar, TypeVar
+from typing import Annotated, Any, ClassVar
 
 from msgspec import Meta
 
@@ -32,7 +30,6 @@ from recovery_kits.linux.exhaustion import is_resource_exhaustion
 from recovery_kits.linux.processes import PYTHON_FLAGS
 from recovery_kits.sdk.results import last_lines
 
-T = TypeVar("T")
 KILL_TIMEOUT_S = 5.0  # How long to wait for a killed responder to exit.
 ALL_ADDRESSES = "0.0.0.0"  # noqa: S104 (AWS decides which of the node's addresses the load balancer probes)
 _LOOPBACK = {ALL_ADDRESSES: "127.0.0.1", "::": "::1"}  # The address at which to probe each wildcard address.
@@ -194,7 +191,7 @@ class LbHealthKit(Kit[LbHealthParameters]):
         except OSError as error:
             raise self.error(action, f"cannot stop the health check responder: {error}") from error
 
-    async def _in_thread(self, work: Callable[[], T]) -> T:
+    async def _in_thread[T](self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
 

@@ -3,8 +3,6 @@
 Call these functions in a worker thread. They block for a few milliseconds, and `kill` for up to its timeout.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -13,8 +13,6 @@ Invariants:
   by its process name, file name and arguments, so these must not change between releases.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
@@ -53,7 +51,7 @@ class ResponderConfig:
         """Parse responder settings from the JSON on a command line. Return None if the text is invalid."""
         try:
             return cls(**json.loads(text))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             return None
 
 
@@ -75,7 +73,7 @@ class ProbeServer:
             async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 if self._path is not None:
                     writer.write(reply(await _read_request_head(reader), self._path))
-        except (TimeoutError, OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
+        except TimeoutError, OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError:
             writer.transport.abort()
         finally:
             self._open.pop(writer.transport, None)

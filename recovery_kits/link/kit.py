@@ -6,8 +6,6 @@ Invariants:
   hierarchy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Mapping

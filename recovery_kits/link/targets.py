@@ -6,8 +6,6 @@ Invariants:
   does not count as an unreachable target.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from ipaddress import ip_address

@@ -3,8 +3,6 @@
 Source: `struct inet_diag_req_v2` and `struct inet_diag_msg` in include/uapi/linux/inet_diag.h.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections import defaultdict

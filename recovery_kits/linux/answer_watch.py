@@ -4,8 +4,6 @@ The socket table cannot show this, because it forgets short connections, and lac
 a container. Source: packet(7) and Documentation/networking/filter.rst.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Iterable, Iterator

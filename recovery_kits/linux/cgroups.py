@@ -1,7 +1,5 @@
 """Lists the processes of a control group (cgroup). Reads only kernel memory, so it never waits for a disk."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

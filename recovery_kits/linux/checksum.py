@@ -1,7 +1,5 @@
 """The Internet checksum (RFC 1071), for packets that are built in user space."""
 
-from __future__ import annotations
-
 
 def internet_checksum(data: bytes) -> int:
     """Compute the Internet checksum of `data`, which must have an even length."""

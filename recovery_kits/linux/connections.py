@@ -3,8 +3,6 @@
 Source: sock_diag(7) and include/uapi/linux/inet_diag.h.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -5,8 +5,6 @@ Invariants:
   on-disk features, so the finding is uncertain for their kernels.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -11,8 +11,6 @@ Invariants:
 - Only the kernel's information in sysfs is read. No I/O is sent to the disk that is being identified.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable
@@ -159,7 +157,7 @@ class DiskIdentityRecord:
             return ""
         try:
             recorded = (await self._disk.run(self._path.read_text)).strip()
-        except (OSError, UnicodeDecodeError):
+        except OSError, UnicodeDecodeError:
             return ""
         if not recorded or persistent_id(_name(device), self._sys) == recorded:
             return ""

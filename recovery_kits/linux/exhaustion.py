@@ -1,7 +1,5 @@
 """Detects errors caused by resource exhaustion on the host, which must not count as application failures."""
 
-from __future__ import annotations
-
 import errno
 from fnmatch import fnmatch
 from pathlib import Path

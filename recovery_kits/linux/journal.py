@@ -5,8 +5,6 @@ Invariants:
 - The output that is read has a limit. Of very long entries, fewer are read.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress

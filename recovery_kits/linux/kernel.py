@@ -1,7 +1,5 @@
 """Reads the build options and the log of the running kernel."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Lists the TCP and UDP sockets on which this network namespace waits for clients on other hosts."""
 
-from __future__ import annotations
-
 from ipaddress import IPv6Address, ip_address
 from pathlib import Path
 

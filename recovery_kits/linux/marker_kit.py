@@ -5,17 +5,12 @@ Invariants:
   which a reboot removes.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
-from typing import TypeVar
 
 from recovery_kits.contract import Check, Kit, Thing
 
-P = TypeVar("P")
 
-
-class MarkerKit(Kit[P]):
+class MarkerKit[P](Kit[P]):
     """A kit whose resource is in service on a node while a marker file exists there."""
 
     brings, looks_at = (), ()

@@ -4,8 +4,6 @@ Requests block until the kernel has processed them, so make them in a worker thr
 include/uapi/linux/netlink.h and Documentation/userspace-api/netlink/intro.rst.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -1,7 +1,5 @@
 """The interfaces with which a built-in kit predicts that its stop will fail or terminate processes."""
 
-from __future__ import annotations
-
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Sequence

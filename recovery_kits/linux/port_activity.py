@@ -4,8 +4,6 @@ Source: `struct inet_diag_req_v2` and `struct inet_diag_msg` in include/uapi/lin
 `struct tcp_info` in include/uapi/linux/tcp.h.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 import struct

@@ -14,8 +14,6 @@ Invariants:
 - A process counts as terminated only when all of its threads have exited, so that its sockets are closed.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -4,8 +4,6 @@ Invariants:
 - A condition that is not understood is followed both ways, so only a sole verdict is certain.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """A short text that a kit remembers across restarts of the agent, but not across a reboot."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from recovery_kits.contract import Tools

@@ -2,8 +2,6 @@
 privileges.
 """
 
-from __future__ import annotations
-
 import codecs
 import os
 import stat

@@ -6,8 +6,6 @@ Invariants:
   several services.
 """
 
-from __future__ import annotations
-
 import asyncio
 import stat
 from collections.abc import Collection

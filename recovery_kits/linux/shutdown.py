@@ -6,8 +6,6 @@ Invariants:
 - Progress does not extend the wait once the node has lost its authority, because another node may start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -3,8 +3,6 @@
 All functions block for a few milliseconds.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import socket

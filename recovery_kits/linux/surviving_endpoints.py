@@ -4,8 +4,6 @@ A self-balancing load balancer writes it, and the kit that removes the address s
 record is in the runtime directory, which is in memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 

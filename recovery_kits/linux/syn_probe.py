@@ -8,8 +8,6 @@ Invariants:
 - The handshake is never completed, however long this process is delayed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import errno

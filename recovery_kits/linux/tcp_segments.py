@@ -1,7 +1,5 @@
 """Builds TCP segments without data, for raw sockets."""
 
-from __future__ import annotations
-
 import socket
 import struct
 

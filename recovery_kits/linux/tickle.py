@@ -8,8 +8,6 @@ Invariants:
 - A tickle carries neither data nor a reset, so it cannot harm a connection that is alive.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterable
 from contextlib import suppress

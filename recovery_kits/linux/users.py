@@ -1,7 +1,5 @@
 """Runs commands as another user, without a PAM session."""
 
-from __future__ import annotations
-
 import os
 import pwd
 

@@ -1,7 +1,5 @@
 """Reports writes that have been waiting for so long that the service counts as down."""
 
-from __future__ import annotations
-
 from agent.core.text.phrases import message
 from recovery_kits.contract import Tools
 

@@ -7,8 +7,6 @@ Invariants:
 - If an LVM query fails or hangs, the quick check reports an unknown state instead of a failure.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Sources: MariaDB's "Error Code Reference" and MySQL's "Error Message Reference".
 """
 
-from __future__ import annotations
-
 import re
 
 from recovery_kits.contract import Check

@@ -1,7 +1,5 @@
 """Locates the executables and configuration of MariaDB or MySQL on this node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

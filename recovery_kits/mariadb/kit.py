@@ -7,8 +7,6 @@ Invariants, in addition to those in recovery_kits/databases/kit.py:
 - The kit works with MySQL too, but never starts one product on the data of the other.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

@@ -1,7 +1,5 @@
 """Inspects and prepares the Unix socket files of a MariaDB or MySQL server. The functions may block."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from contextlib import suppress
@@ -20,7 +18,7 @@ def listener_pid(path: Path) -> int | None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as connection:
         try:
             connection.connect(str(path))
-        except (FileNotFoundError, ConnectionRefusedError):
+        except FileNotFoundError, ConnectionRefusedError:
             return None
         credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
     return int(_CREDENTIALS.unpack(credentials)[0])

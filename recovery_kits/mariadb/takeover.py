@@ -4,8 +4,6 @@ Settings are read from the configuration files and not from the running server, 
 new server. No query is needed. Functions may raise CommandFailed or OSError.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import uuid

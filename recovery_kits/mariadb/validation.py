@@ -3,8 +3,6 @@
 Source: MariaDB's manual, "Binary Log Group Commit and InnoDB Flushing Performance".
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator, Mapping
 from pathlib import Path

@@ -8,8 +8,6 @@ Invariants:
   `Source` creates a bitmap for a running array that has none.
 """
 
-from __future__ import annotations
-
 import errno
 
 from recovery_kits.contract import KitError

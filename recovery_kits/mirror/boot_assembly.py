@@ -11,8 +11,6 @@ Invariants:
   lines match.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable
 from pathlib import Path

@@ -8,8 +8,6 @@ Invariants:
   certificate of the key that is in use.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime
 

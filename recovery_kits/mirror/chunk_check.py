@@ -1,7 +1,5 @@
 """Check that a configured `bitmap_chunk_kib` is large enough for the size of the local disk."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -10,12 +10,10 @@ Invariants:
   the operator's options.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from agent.core import enums
 from agent.core.text.phrases import Text, message
@@ -47,7 +45,6 @@ from recovery_kits.mirror.validation import assembly_findings
 _POLL_INTERVAL_S, _MAX_IDLE_POLLS = 1.0, 120
 _CHECK_WAIT_S = 2.0  # how long a subcommand waits for its disk checks before it responds
 Arguments = Mapping[str, str]
-T = TypeVar("T")
 
 
 class Controls:
@@ -229,7 +226,7 @@ class Controls:
 
         return await self._start_disk_job("wipe", check, work, f"{self._spec.disk} is being erased")
 
-    async def _start_disk_job(
+    async def _start_disk_job[T](
         self,
         subcommand: str,
         check: Callable[[], Coroutine[Any, Any, T]],

@@ -5,8 +5,6 @@ Invariants:
 - A disk that is not blank is modified only if the operator explicitly requests it.
 """
 
-from __future__ import annotations
-
 from agent.system.package_hints import install_hint
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.filesystem.features import make_filesystem
@@ -84,7 +82,7 @@ async def create(
         if filesystem is not None:
             await array.refuse_discards()  # mkfs would discard the whole device, which marks every chunk.
             await _mkfs(filesystem, array.device, run)
-    except (CommandFailed, OSError):
+    except CommandFailed, OSError:
         await array.stop()
         await erase(spec.disk, run)
         raise

@@ -9,8 +9,6 @@ Invariants:
   to, which needs no device-mapper device.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from enum import Enum

@@ -11,8 +11,6 @@ Invariants:
 - `tls = true` also writes the marker, so the mirror stays encrypted if that line is later removed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Find the mounts, swap areas and stacked devices that use a block device. Reads only sysfs and procfs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from agent.system.processes import procfs

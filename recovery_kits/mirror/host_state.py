@@ -9,8 +9,6 @@ Invariants:
 - A copied leg adopts its new volume only as the source, and then notes the generation of the copy.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace

@@ -5,8 +5,6 @@ Invariants:
 - The result of a job remains available until the next job starts.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict, dataclass

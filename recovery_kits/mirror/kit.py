@@ -12,8 +12,6 @@ Invariants:
 - On a node where the mirror is out of service, no array runs, and only the disk server writes to the disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Collection, Iterator, Mapping

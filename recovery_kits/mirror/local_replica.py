@@ -11,8 +11,6 @@ Invariants:
   stores, is the authority for that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -4,8 +4,6 @@ A line that starts with a space or a tab continues the previous entry. A keyword
 abbreviated to three letters. A carriage return is an ordinary character, and so spoils the word before it.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Measure and grow the xfs or ext filesystem that is mounted from a mirror."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import re

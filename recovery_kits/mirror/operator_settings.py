@@ -7,8 +7,6 @@ Invariants:
 - Fields that another version added to the file are preserved, and missing fields get their defaults.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

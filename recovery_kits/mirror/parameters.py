@@ -1,7 +1,5 @@
 """Configuration parameters of the `mirror` recovery kit."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Literal

@@ -8,8 +8,6 @@ Invariants:
 - No connection is replaced unless the source's disk has unused space or an earlier run was interrupted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass

@@ -10,8 +10,6 @@ Invariants:
   node that has left the hierarchy is detached in the same way as a paused leg.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import time

@@ -1,7 +1,5 @@
 """The resolved configuration of one mirror on this node: names, addresses and timeouts."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path

@@ -7,8 +7,6 @@ Invariants:
   `stop_server` or `withdraw`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

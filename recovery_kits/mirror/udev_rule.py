@@ -11,8 +11,6 @@ Invariants:
 - A failure is only logged, because the source does not rely on the rule (see replication/attachment.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from pathlib import Path

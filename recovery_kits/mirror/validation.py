@@ -1,7 +1,5 @@
 """Host checks for a mirror: find conditions that would keep it from working or let other tools corrupt it."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import re
@@ -77,7 +75,7 @@ async def _module_findings(tools: Tools) -> list[Finding]:
             continue
         try:
             await tools.run("modprobe", "--dry-run", "--quiet", module)
-        except (CommandFailed, OSError):
+        except CommandFailed, OSError:
             is_optional = module in wrappers.MODULES
             effect = ", so scattered writes to a mirror with a fine bitmap are slower" if is_optional else ""
             found.append(

@@ -3,8 +3,6 @@
 MySQL is started, checked and stopped like MariaDB, so the invariants in recovery_kits/mariadb/kit.py apply.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from recovery_kits.mariadb.installation import MYSQL

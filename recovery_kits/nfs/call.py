@@ -3,8 +3,6 @@
 Source: RFC 5531 (RPC: sections 9 and 11), RFC 8881 (program 100003, version 4, procedure 0).
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import struct

@@ -9,8 +9,6 @@ Invariants:
 - An NFS server that this resource did not start is neither used nor stopped.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from contextlib import suppress

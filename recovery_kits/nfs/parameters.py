@@ -5,8 +5,6 @@ Invariants:
   node, regardless of which other directories are exported and in which order.
 """
 
-from __future__ import annotations
-
 import posixpath
 import uuid
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ Invariants:
 - A running server loses only exports that this resource has recorded as its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Sequence

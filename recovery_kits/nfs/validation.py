@@ -1,7 +1,5 @@
 """Finds host problems for the `nfs` kit: missing prerequisites, or a competing NFS server."""
 
-from __future__ import annotations
-
 import asyncio
 
 from agent.system.package_hints import install_hint
@@ -54,5 +52,5 @@ async def validate_host(server: NfsServer, run: Run) -> list[Finding]:
 async def _is_unit_enabled(run: Run) -> bool:
     try:
         return (await read_output(run, "systemctl", "is-enabled", "--", _UNIT)).strip().startswith("enabled")
-    except (CommandFailed, FileNotFoundError):  # The unit is disabled or masked, or the host has no systemd.
+    except CommandFailed, FileNotFoundError:  # The unit is disabled or masked, or the host has no systemd.
         return False

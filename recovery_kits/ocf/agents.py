@@ -8,8 +8,6 @@ Invariants:
 Source: "OCF Resource Agent API" 1.1, ClusterLabs/OCF-spec.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Mapping

@@ -6,8 +6,6 @@ Invariants:
 - If this node cannot start any process, the application's health is UNKNOWN rather than FAILED.
 """
 
-from __future__ import annotations
-
 import asyncio
 import difflib
 import time

@@ -1,7 +1,5 @@
 """Reads an OCF agent's metadata: its parameters, its actions and their recommended timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Mapping

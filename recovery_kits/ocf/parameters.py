@@ -1,7 +1,5 @@
 """The `ocf` kit's parameters, and the lists of OCF agents that need special treatment."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field

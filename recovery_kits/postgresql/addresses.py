@@ -3,8 +3,6 @@
 PostgreSQL binds its addresses only at startup, and merely logs a warning for one that it cannot bind.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections.abc import Collection
@@ -84,7 +82,7 @@ def _resolve(name: str) -> list[Address]:
         return [IPv4Address(0)]
     try:
         found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-    except (socket.gaierror, UnicodeError):
+    except socket.gaierror, UnicodeError:
         return []
     addresses = [ip_address(str(entry[4][0]).partition("%")[0]) for entry in found]
     return [address for address in addresses if address.version == 4] or addresses

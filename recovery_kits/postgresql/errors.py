@@ -3,8 +3,6 @@
 Source: PostgreSQL's manual, "PostgreSQL Error Codes".
 """
 
-from __future__ import annotations
-
 import re
 
 from recovery_kits.contract import Check

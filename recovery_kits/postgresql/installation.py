@@ -1,7 +1,5 @@
 """Locates PostgreSQL's executables and configuration on this node. Functions block for a few milliseconds."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from pathlib import Path

@@ -8,8 +8,6 @@ Invariants, in addition to those in recovery_kits/databases/kit.py:
   A replica receives the remaining WAL after the next start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import signal
@@ -301,7 +299,7 @@ def _read_pid_file(data: Path, user: str, server_processes: Collection[Process])
             lines = user_paths.read_text(data / "postmaster.pid", _MAX_LOCK_BYTES).splitlines()
         if len(lines) < 8 or int(lines[0]) not in [process.pid for process in server_processes]:
             return None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     address = {"*": "127.0.0.1", "0.0.0.0": "127.0.0.1"}.get(lines[5].strip(), lines[5].strip())  # noqa: S104
     return PostmasterInfo(port=lines[3].strip(), host=lines[4].strip() or address, status=lines[7].strip())

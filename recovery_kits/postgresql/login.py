@@ -6,8 +6,6 @@ psql has failed to connect. It may import only the standard library.
 Usage: login.py HOST PORT USER. Source: PostgreSQL's manual, "Frontend/Backend Protocol".
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import socket
@@ -70,9 +68,9 @@ def _log_in(host: str, port: str, user: str) -> str:
             except BrokenPipeError:  # The server has already sent its error.
                 return read_sqlstate(stream.read)
             return read_sqlstate(stream.read)
-    except (FileNotFoundError, ConnectionRefusedError):
+    except FileNotFoundError, ConnectionRefusedError:
         return UNREACHABLE
-    except (TimeoutError, BlockingIOError, ConnectionError):
+    except TimeoutError, BlockingIOError, ConnectionError:
         return NO_RESPONSE
     except OSError:
         return UNDETERMINED

@@ -1,7 +1,5 @@
 """Finds problems that could prevent PostgreSQL from starting, start it twice, or lose committed data."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

@@ -5,8 +5,6 @@ the address belongs to its own subnet, which can succeed on all nodes only if th
 peers, a node checks only the availability zone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Network

@@ -9,8 +9,6 @@ Invariants:
 - Reading or writing the file delays the caller by at most DISK_TIMEOUT_S, and an I/O error is only logged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -15,8 +15,6 @@ Invariants:
 - `remove` makes no AWS call, because the next owner replaces the route and AWS may be unreachable.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Configuration parameters of the `route` kit."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from ipaddress import IPv4Network, IPv6Network
 from typing import Annotated

@@ -1,7 +1,5 @@
 """The IAM permissions that a `route` resource needs."""
 
-from __future__ import annotations
-
 from recovery_kits.contract import Permission
 from recovery_kits.route.parameters import RouteParameters
 from recovery_kits.route.tables import PrefixListId

@@ -10,8 +10,6 @@ Invariants:
 - An empty search result does not overwrite the cached result.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Mapping, Sequence
 from copy import copy

@@ -8,8 +8,6 @@ Invariants:
 - The search changes nothing in the account.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Mapping, Sequence
 

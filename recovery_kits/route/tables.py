@@ -1,7 +1,5 @@
 """Parsing of EC2 DescribeRouteTables responses, reduced to the route for one destination."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Checks that `kage check` runs on the route tables, ENI and prefix list of a `route` resource."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection
 

@@ -13,8 +13,6 @@ Invariants:
 - `remove` makes no AWS call, because the next owner claims the record and AWS may be unreachable.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar

@@ -1,7 +1,5 @@
 """Configuration parameters of the `route53` kit, and selection of the record's value for this node."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address, ip_address

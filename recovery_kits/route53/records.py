@@ -8,8 +8,6 @@ does not match exactly, so a batch that is based on a stale read fails whenever 
 The parser ignores any fields that a later release adds after the serial number.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

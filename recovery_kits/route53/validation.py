@@ -1,7 +1,5 @@
 """Checks that `kage check` runs on a Route 53 record and its hosted zone. Each finding includes a remedy."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

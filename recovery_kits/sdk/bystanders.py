@@ -1,7 +1,5 @@
 """The identity of a process that is not part of a service, but that the service's stop terminates."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -1,7 +1,5 @@
 """The optional interface with which a kit names the TCP ports of its service."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from ipaddress import IPv4Address, IPv6Address

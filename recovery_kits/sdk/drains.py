@@ -1,7 +1,5 @@
 """The optional interface with which a kit lets its clients finish before a planned stop."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 
 

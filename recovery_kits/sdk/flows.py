@@ -1,7 +1,5 @@
 """The lists of forwarded connections that the agent replicates for a load balancer kit."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Annotated, NamedTuple

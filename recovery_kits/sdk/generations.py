@@ -3,8 +3,6 @@
 It is separate from `Replicas`, so that existing implementations of that interface remain complete.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import NamedTuple, Protocol, runtime_checkable
 

@@ -9,8 +9,6 @@ Invariants:
 - No line is cut, so that a secret in it can still be recognized and masked.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

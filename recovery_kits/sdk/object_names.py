@@ -3,8 +3,6 @@
 The agent detects conflicts by comparing names, so all kits must use the same name for the same object.
 """
 
-from __future__ import annotations
-
 import os
 import posixpath
 from ipaddress import IPv4Address, IPv6Address

@@ -5,8 +5,6 @@ A `Run` returns only the end of a long output, so that a verbose script cannot f
 Invariant: `read_output` returns all of a command's stdout, or raises an exception.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
 

@@ -3,8 +3,6 @@
 Only kits that set `Kit.replicated` need it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Protocol
 

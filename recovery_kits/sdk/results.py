@@ -1,7 +1,5 @@
 """The results that a kit reports to the agent: health checks, validation findings and action errors."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import takewhile

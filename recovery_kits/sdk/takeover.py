@@ -4,8 +4,6 @@ They are base classes of their own, and not methods of `Kit`, because an existin
 method of any name. No method may have side effects, and no failover decision depends on their results.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

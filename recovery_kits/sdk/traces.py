@@ -1,7 +1,5 @@
 """The interface with which a kit names the places where a failure of its application leaves traces."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from pathlib import Path
 from typing import NamedTuple

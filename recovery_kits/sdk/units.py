@@ -1,7 +1,5 @@
 """The interface of the kits whose application systemd may restart without the agent."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 
 

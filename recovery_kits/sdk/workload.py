@@ -1,7 +1,5 @@
 """The interface with which a kit lets a slow start or a planned stop outlast its default timeout."""
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Collection

@@ -11,8 +11,6 @@ Invariants:
 - The guard uses conditions and not assertions or masks, so a skipped start succeeds for package scripts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

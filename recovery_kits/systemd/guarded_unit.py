@@ -9,8 +9,6 @@ Invariants:
 - A unit that was started without its mounts is restarted instead of being adopted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

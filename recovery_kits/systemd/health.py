@@ -5,8 +5,6 @@ Invariants:
   a process is degraded at worst, which raises an alarm and moves nothing.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass

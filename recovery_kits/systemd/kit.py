@@ -7,8 +7,6 @@ Invariants:
   With a guard, the same holds for the services that it triggers. A released unit is the only exception.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

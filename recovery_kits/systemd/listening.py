@@ -1,7 +1,5 @@
 """Finds the sockets on which systemd units listen, and whatever else may serve a virtual IP address."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Detects a running package manager, and the programs that it has replaced beneath a running process."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

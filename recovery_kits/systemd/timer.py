@@ -9,8 +9,6 @@ Invariants:
 - No failure to read or share a stamp prevents a start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

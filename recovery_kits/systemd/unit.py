@@ -1,7 +1,5 @@
 """Reads the state, the processes and the journal of systemd units."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

@@ -1,7 +1,5 @@
 """Determines whether a node can load a unit, and what must match on the other nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Collection

@@ -7,8 +7,6 @@ to one node, which says nothing about the paths to the other nodes.
 Source: the ELB API reference, version 2015-12-01, "TargetHealth".
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from ipaddress import ip_address

@@ -11,8 +11,6 @@ Invariants:
   the next owner also deregisters this node's target.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Checks that `kage check` runs on target groups, their load balancers and the nodes' instances."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -5,8 +5,6 @@ agent/core/policy/failures/tracking.py acts on the results. The kit itself only 
 service.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated
 

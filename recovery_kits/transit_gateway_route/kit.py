@@ -9,8 +9,6 @@ Invariants:
 - `remove` makes no AWS call, because the next owner replaces the route and AWS may be unreachable.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any, ClassVar

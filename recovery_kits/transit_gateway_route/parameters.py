@@ -1,7 +1,5 @@
 """Configuration parameters of the `transit-gateway-route` kit."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from ipaddress import IPv4Network, IPv6Network

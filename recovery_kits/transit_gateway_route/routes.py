@@ -1,7 +1,5 @@
 """Request and response handling for looking up one static route with SearchTransitGatewayRoutes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from ipaddress import IPv4Network, IPv6Network

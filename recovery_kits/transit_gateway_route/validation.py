@@ -1,7 +1,5 @@
 """Checks that `kage check` runs on transit gateway route tables and VPC attachments."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """An Ansible controller in a directory, which ignores the user's settings."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -5,8 +5,6 @@ container cannot have a mirror. Their only repository has the package `patch-tes
 has published.
 """
 
-from __future__ import annotations
-
 import json
 import platform
 import re

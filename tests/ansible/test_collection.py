@@ -1,7 +1,5 @@
 """Tests the collection's packaging, and the decisions of its modules with a stand-in for `kage`."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

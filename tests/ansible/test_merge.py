@@ -1,7 +1,5 @@
 """Tests the three-way merge with which the role keeps changes that were made elsewhere."""
 
-from __future__ import annotations
-
 import random
 import runpy
 

@@ -1,7 +1,5 @@
 """Runs the playbooks of docs/how-to/ansible.md with ansible-core, on bare hosts with systemd."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

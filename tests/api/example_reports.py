@@ -1,7 +1,5 @@
 """Builders for the API reports of the two-node reference cluster. Arguments override the defaults."""
 
-from __future__ import annotations
-
 from itertools import accumulate
 
 from agent.api.reports import (

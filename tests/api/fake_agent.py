@@ -2,8 +2,6 @@
 receives.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading
@@ -452,7 +450,7 @@ class _Pools(_Service):
 
 
 @contextlib.contextmanager
-def served(agent: FakeAgent, socket_path: Path) -> Generator[None, None, None]:
+def served(agent: FakeAgent, socket_path: Path) -> Generator[None]:
     """Serve the API of `agent` on a real Unix socket, in a separate thread, for the duration of the block."""
 
     async def run() -> None:
@@ -466,9 +464,7 @@ def served(agent: FakeAgent, socket_path: Path) -> Generator[None, None, None]:
 
 
 @contextlib.contextmanager
-def server_thread(
-    serves: Coroutine[None, None, None], ready: Coroutine[None, None, None]
-) -> Generator[None, None, None]:
+def server_thread(serves: Coroutine[None, None, None], ready: Coroutine[None, None, None]) -> Generator[None]:
     """Run the server coroutine `serves` in a separate thread. Enter the block once `ready` returns, and
     cancel the server on exit.
     """
@@ -497,7 +493,7 @@ async def wait_until_listening(socket_path: Path) -> None:
         while True:
             try:
                 _, writer = await asyncio.open_unix_connection(str(socket_path))
-            except (FileNotFoundError, ConnectionRefusedError):
+            except FileNotFoundError, ConnectionRefusedError:
                 await asyncio.sleep(0.01)
                 continue
             writer.close()

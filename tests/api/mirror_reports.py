@@ -2,8 +2,6 @@
 replicas.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Example reports of a load balancer and a managed pool in the reference cluster."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec import structs

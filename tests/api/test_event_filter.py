@@ -1,7 +1,5 @@
 """Tests for filtering, ordering and paging the events of the whole cluster over HTTP."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

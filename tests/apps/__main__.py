@@ -1,7 +1,5 @@
 """The command behind `make test-apps`. docs/development/applications.md describes it."""
 
-from __future__ import annotations
-
 import argparse
 import compileall
 import json

@@ -1,7 +1,5 @@
 """Compares the verdicts that the same damages have received with different entrances."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The applications: their Debian packages, what an administrator sets up, and a real client of each."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The application's client, which remembers every write that the server has acknowledged."""
 
-from __future__ import annotations
-
 from itertools import count
 
 from tests.apps.catalogue import Application

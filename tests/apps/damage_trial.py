@@ -6,8 +6,6 @@ Invariants:
 - Each damage starts with the application on the first node, and with a standby that has been repaired.
 """
 
-from __future__ import annotations
-
 import time
 
 from tests.apps import damages

@@ -1,7 +1,5 @@
 """The ways in which a standby is damaged, their repair, and the seeded choice among them."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -4,8 +4,6 @@ Both entrances get the choices that the operator gives to `kage protect` as opti
 check and the address. They get nothing that the command finds out by itself.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """A protected application as its operator and its client see it."""
 
-from __future__ import annotations
-
 from tests.apps.client import Client
 from tests.apps.report import Report
 from tests.apps.site import OWNER, Result, Site, StepError, eventually

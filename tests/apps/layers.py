@@ -6,8 +6,6 @@ Invariants:
 - Each node has its own installation, and therefore its own generated keys and passwords.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

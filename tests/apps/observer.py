@@ -1,7 +1,5 @@
 """Records the files that a container's services open, with fanotify and without the product's help."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import select

@@ -1,7 +1,5 @@
 """A job outside the hierarchy that writes to the application's data, and a private file in that data."""
 
-from __future__ import annotations
-
 from tests.apps.site import HIERARCHY, OWNER, STANDBY, Site, StepError, eventually
 
 _LOG, _SECRET = "/mnt/disk/outsider.log", "outsider-secret"

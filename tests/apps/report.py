@@ -1,7 +1,5 @@
 """The verdicts on one application's damages and changes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from dataclasses import asdict, dataclass

@@ -1,7 +1,5 @@
 """The files and commands of the manual's SFTP example, so that the tests run what the page prints."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 

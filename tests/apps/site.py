@@ -4,8 +4,6 @@ Each host is a systemd container with its own ext4 root disk. A directory that t
 the mirror, and a route that follows the virtual IP address stands in for the VPC's route table.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 import shlex

@@ -1,7 +1,5 @@
 """Tests the comparison of the entrances' verdicts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the choice of damages, and how the output of `kage ready` is matched with them."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.apps.damages import Damage, altered, choose

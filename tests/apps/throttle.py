@@ -1,7 +1,5 @@
 """Limits a container's processor time, disk writes or memory, so that pressure inside it spares the host."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Takes one application through its life cycle, with damages to its standby."""
 
-from __future__ import annotations
-
 import os
 import re
 import time

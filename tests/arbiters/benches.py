@@ -2,8 +2,6 @@
 to all.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol

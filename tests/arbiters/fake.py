@@ -1,7 +1,5 @@
 """An in-memory document store with scripted faults, and the real arbiter implementation on top of it."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from dataclasses import dataclass

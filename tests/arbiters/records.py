@@ -1,7 +1,5 @@
 """A factory for the vote records that the arbiter tests write."""
 
-from __future__ import annotations
-
 import itertools
 
 from agent.arbiters.contract import Record

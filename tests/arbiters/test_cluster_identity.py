@@ -2,8 +2,6 @@
 alarms.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of reading and conditionally writing the arbiter's vote record when no request fails."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Iterator, Sequence

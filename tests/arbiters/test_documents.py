@@ -1,7 +1,5 @@
 """Tests of the arbiter's stored record format and its compatibility across releases."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

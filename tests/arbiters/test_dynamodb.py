@@ -1,7 +1,5 @@
 """Tests of behavior that is specific to the DynamoDB arbiter."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """Tests that the lost requests of many hierarchies do not delay an arbiter request after an outage."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import closing

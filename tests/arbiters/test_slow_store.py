@@ -1,7 +1,5 @@
 """Tests that an arbiter waits for a slow store, and does not wait for a request that was lost."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -2,8 +2,6 @@
 `open_arbiter`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

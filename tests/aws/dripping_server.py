@@ -1,7 +1,5 @@
 """A server that sends its response slowly."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Tests that failed AWS calls are classified by their error codes, and forgotten once AWS answers."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.api.reports import aws_access

@@ -5,8 +5,6 @@ EC2 has no compare-and-swap, so the session must check the authority itself imme
 request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import socket

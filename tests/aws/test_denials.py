@@ -1,7 +1,5 @@
 """Tests of the advice for a denied call, with the messages in which AWS names the type of the policy."""
 
-from __future__ import annotations
-
 import pytest
 from botocore.exceptions import ClientError
 from botocore.parsers import ResponseParserError

@@ -1,7 +1,5 @@
 """Tests that AWS_EC2_METADATA_DISABLED stops every request to the instance metadata service."""
 
-from __future__ import annotations
-
 import select
 import socket
 from collections.abc import Callable, Iterator

@@ -2,8 +2,6 @@
 the AWS CLI.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

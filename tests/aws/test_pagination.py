@@ -1,7 +1,5 @@
 """Tests for the pagination of lists that are selected by their owner."""
 
-from __future__ import annotations
-
 import asyncio
 
 from agent.aws.pagination import fetch_all_pages

@@ -1,7 +1,5 @@
 """Tests that AWS calls use cached addresses, and that a connection is kept open without requests."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

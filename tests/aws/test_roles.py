@@ -1,7 +1,5 @@
 """Tests of calls under an assumed role: each role has its own credentials, and errors name the role."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests of reading scheduled events and Spot interruptions from IMDS, in the format of the EC2 user guide."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

@@ -2,8 +2,6 @@
 uses.
 """
 
-from __future__ import annotations
-
 import urllib.error
 import urllib.request
 from typing import Any

@@ -2,8 +2,6 @@
 moto.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

@@ -2,8 +2,6 @@
 on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from typing import TYPE_CHECKING

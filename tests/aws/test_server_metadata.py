@@ -1,7 +1,5 @@
 """Tests that the fake instance metadata service is as strict as the real service with IMDSv2 required."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from urllib.error import HTTPError

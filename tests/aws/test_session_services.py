@@ -1,7 +1,5 @@
 """Tests of DynamoDB and S3 calls through the AWS session: retries, error classification and response size."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import closing

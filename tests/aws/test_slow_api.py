@@ -1,7 +1,5 @@
 """Tests that timeouts grow until a slow API's responses arrive, and stay within the caller's time budget."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests of AWS calls over TLS. Real AWS calls always use TLS, but the fake AWS server uses plain HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import threading

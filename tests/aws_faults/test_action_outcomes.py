@@ -5,8 +5,6 @@ from Route 53. That service always lists its latest records, so the kit treats a
 change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

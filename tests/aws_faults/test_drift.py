@@ -1,7 +1,5 @@
 """Tests that no kit escalates a setting that another tool has changed, even if IAM denies its repair."""
 
-from __future__ import annotations
-
 import pytest
 
 from recovery_kits.contract import Check, KitError, WorksInPart

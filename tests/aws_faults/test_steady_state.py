@@ -5,8 +5,6 @@ whole cluster two calls per minute. Two APIs describe only one object per call. 
 calls per minute for each target group and for each transit gateway route table.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.aws_faults.bench import CHANGES, Bench

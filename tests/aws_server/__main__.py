@@ -5,8 +5,6 @@
 When the server is ready, it prints one line of JSON: {"url": …, "world": … (with --seed), "imds": [url, …]}.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import signal

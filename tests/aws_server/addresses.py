@@ -7,8 +7,6 @@ reserved.
 The patches apply to the whole process and were written against moto 5.2.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from ipaddress import IPv4Address, IPv4Network
 from typing import Any

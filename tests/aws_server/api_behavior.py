@@ -4,8 +4,6 @@ Sources: the EC2 developer guide, "Eventual consistency" and "Pagination"; the E
 DescribeNetworkInterfaces.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections import Counter, deque

@@ -8,8 +8,6 @@ Invariants:
 - A call that arrived before a reset is never applied after the reset.
 """
 
-from __future__ import annotations
-
 import json
 import pickle
 import socket

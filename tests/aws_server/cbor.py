@@ -2,8 +2,6 @@
 supports.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterable
 from functools import cache

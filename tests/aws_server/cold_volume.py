@@ -3,8 +3,6 @@
 The figures follow public reports: about 5 MB/s for one reader, and 100 MB/s for many.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from random import Random

@@ -1,7 +1,5 @@
 """HTTP client for the control endpoints of the fake AWS server, usable from any process."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """An Elastic IP, a hosted zone and a target group in the reference cluster's account."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

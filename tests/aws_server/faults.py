@@ -1,7 +1,5 @@
 """Fault injection rules and the call journal of the fake AWS server."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

@@ -3,8 +3,6 @@
 The function-scoped fixtures keep a test on the local host by refusing connections to non-loopback addresses.
 """
 
-from __future__ import annotations
-
 import gc
 import socket
 from collections.abc import Iterator

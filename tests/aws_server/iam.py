@@ -1,7 +1,5 @@
 """Patches that extend the mock's IAM enforcement to the services that only the tests use."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

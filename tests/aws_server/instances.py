@@ -10,8 +10,6 @@
 The patches apply to the whole process and were written against moto 5.2.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -4,8 +4,6 @@ It forwards EC2 calls to the test server, and then reports stopped instances and
 test's hosts. It handles SSM Run Command itself, by running each script on the addressed host.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

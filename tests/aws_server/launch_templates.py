@@ -6,8 +6,6 @@ The template's own tags are not part of the template data.
 The patches apply to the whole process and were written against moto 5.2.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

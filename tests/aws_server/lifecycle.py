@@ -4,8 +4,6 @@ Unpatched moto terminates the instance immediately. The patched hooks never time
 whole process and were written against moto 5.2.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

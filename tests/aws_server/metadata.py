@@ -1,7 +1,5 @@
 """A fake IMDSv2 server for one instance: the mock's service, with user data, detached ENIs and faults."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 

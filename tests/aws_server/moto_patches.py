@@ -1,7 +1,5 @@
 """Installation of the moto patches for the services and operations that only the tests use."""
 
-from __future__ import annotations
-
 from agent.mock.aws.server import patches
 from tests.aws_server import (
     addresses,

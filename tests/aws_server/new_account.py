@@ -1,7 +1,5 @@
 """The reference cluster's account as a new user has it: two instances, and nothing prepared for Kagemusha."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import closing

@@ -3,8 +3,6 @@
 Sources: the EC2 API reference on DescribeLockedSnapshots, DescribeImages and DeleteSnapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Any

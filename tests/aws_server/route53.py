@@ -5,8 +5,6 @@ It applies part of a batch that it then rejects, and it reports every change as 
 patches, a change is INSYNC from the second GetChange call on. The patches were written against moto 5.2.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """The fake AWS server as a context manager, with boto3 clients for test setup."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from types import TracebackType

@@ -4,8 +4,6 @@ A snapshot completes at once, unless a test has called `keep_pending` for its re
 guide, "Copy an Amazon EBS snapshot", and botocore's model of CopySnapshot and DescribeSnapshots.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from copy import copy
 from typing import Any

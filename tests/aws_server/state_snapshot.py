@@ -1,7 +1,5 @@
 """Snapshots of moto's state, from which the fake AWS server serves stale reads."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ SearchTransitGatewayRoutes, has no blackhole routes, and lets CreateTransitGatew
 route. The patches were written against moto 5.2.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

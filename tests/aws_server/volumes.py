@@ -4,8 +4,6 @@ Such a volume is `creating` or `detaching` until it has been described once. Oth
 behavior. Source: botocore's models of CreateVolume, AttachVolume, DetachVolume and DeleteVolume.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

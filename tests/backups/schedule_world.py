@@ -3,8 +3,6 @@
 The agents' cores and the reading of a backup are stand-ins. A snapshot records whether the data was good.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress
@@ -227,7 +225,7 @@ class World:
         """Test the newest backup as an operator would, unless there is none or EC2 does not respond."""
         try:
             self.loop.run_until_complete(self._test(None, command, 0))
-        except (AwsError, SnapshotError):
+        except AwsError, SnapshotError:
             return
 
     def fail_manual_test(self, wanted, command):

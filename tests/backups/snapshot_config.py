@@ -1,7 +1,5 @@
 """The configuration for the tests of mirror snapshots."""
 
-from __future__ import annotations
-
 from tests.support.small_cluster import cluster_tables
 
 LINK = "/dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_"

@@ -1,7 +1,5 @@
 """The agent's backup schedule: which node does what and when, and which results raise the alarm."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests that a host judges the disk of a new mirror by its content under every alias, with loop devices."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for the catalogue of backups: whose they are, which are complete, and which one a restore gets."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that backups find the EBS volumes of disks whose configured names do not contain a volume's ID."""
 
-from __future__ import annotations
-
 import json
 from contextlib import nullcontext
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Preserved snapshots, failed deletions, verdicts and the list of what is kept, against the mock account."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """Tests for snapshot retention, which deletes only this cluster's snapshots and counts only complete sets."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta

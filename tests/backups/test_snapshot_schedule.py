@@ -1,7 +1,5 @@
 """The backup schedule and the second region, against the mock account under the printed IAM policy."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import closing

@@ -1,7 +1,5 @@
 """`kage mirror snapshot --hierarchy` against moto: node selection, excluded volumes, retention and IAM."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

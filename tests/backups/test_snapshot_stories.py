@@ -1,7 +1,5 @@
 """Retention over days of the real schedule: random faults, and stories that endanger the last good backup."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

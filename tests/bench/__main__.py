@@ -4,8 +4,6 @@ All results are also written to build/bench.json. The exit code is 1 if a measur
 if a result misses its budget.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

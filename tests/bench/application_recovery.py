@@ -4,8 +4,6 @@ The kernel reports process exits only to listeners in the host's initial namespa
 in those namespaces, on the loopback interface, with its own control groups as it would have under systemd.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

@@ -3,8 +3,6 @@
 The full AWS test server needs more CPU time for a request than the agent that sends it, on the same host.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Measure how quickly a load balancer reacts when its backends fail, hang or slow down."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Two-node HAProxy clusters for the takeover benchmark, managed by either Kagemusha or keepalived."""
 
-from __future__ import annotations
-
 from tests.bench import other_managers, pairs
 from tests.bench.pairs import ADDRESS, APPLICATION_PORT, CLIENT, DEVICE, ENGINE
 from tests.machines.lab import VIRTUAL_ADDRESS

@@ -4,8 +4,6 @@ wrk alternates between load balancers with and without a cache. The cost is the 
 nginx together, which depends less on the host's other load than the throughput does.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import resource

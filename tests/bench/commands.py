@@ -4,8 +4,6 @@ The three agents and the command share one process in virtual time, so a figure 
 without the start of an interpreter. Work that grows faster than the cluster shows as a factor above 10.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

@@ -1,7 +1,5 @@
 """Measure how much a node's heartbeats are delayed while its web console is flooded, hung or killed."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

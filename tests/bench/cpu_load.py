@@ -1,7 +1,5 @@
 """CPU load of the two benchmark guests and of their host, which shows whether a result is CPU-bound."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 The workload runs in its own PID and mount namespaces, and therefore ends with the benchmark. Needs root.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import resource

@@ -1,7 +1,5 @@
 """Measure the copy of `kage protect --data` and `kage unprotect` beside rsync, on the same trees."""
 
-from __future__ import annotations
-
 import os
 import resource
 import subprocess

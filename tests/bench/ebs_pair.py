@@ -5,8 +5,6 @@ results are limited by latency and not by the guests' CPU time. All measured rat
 to convert them back to the model's time.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from bisect import bisect_right

@@ -1,7 +1,5 @@
 """Benchmark results, their comparison with a performance budget, and their table and JSON formats."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from statistics import median

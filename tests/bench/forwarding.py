@@ -5,8 +5,6 @@ the CPU time of wrk, the load balancers and the backends. It includes the kernel
 runs in the context of the sender, but not the agents, which serve all modes at once.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

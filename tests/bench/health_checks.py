@@ -1,7 +1,5 @@
 """Compare the CPU time of 200 HTTP health checks with that of 200 script checks."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Iterator

@@ -7,8 +7,6 @@ result. The process requests real-time priority, and appends a line `stall NS MS
 than `STALL_MS` late.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import socket

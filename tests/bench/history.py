@@ -4,8 +4,6 @@ Two agents of the virtual cluster have 100 hierarchies. Their logs are filled wi
 every event concerns a hierarchy, and with an agent restart after each round.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator, Sequence

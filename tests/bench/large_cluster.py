@@ -1,7 +1,5 @@
 """Measure idle CPU use and instance replacement in a 16-node cluster of databases, balancers and workers."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 A reset is a self-fence by the agent or its guardian, because the nodes have no watchdog device.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -3,8 +3,6 @@
 The clusters are measured one at a time while the others are idle. Failed nodes are restarted between rounds.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

@@ -5,8 +5,6 @@ tracker runs in real time. Its CPU time includes the clients' kernel, which answ
 Needs root.
 """
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import socket

@@ -4,8 +4,6 @@ The clusters use the default quorum and timing. Each hierarchy is a chain of fiv
 prefer the same node. Both cluster managers run the same script, whose marker files show what is in service.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

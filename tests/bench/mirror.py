@@ -4,8 +4,6 @@ docs/development/benchmarks.md describes the method. Each device is measured in 
 at a time.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Measure the CPU time of the mirror's relay and disk server at real speed, on loopback and a RAM disk."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

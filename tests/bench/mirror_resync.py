@@ -1,7 +1,5 @@
 """Compare the resync of a 1 TiB mirror with DRBD's while an application keeps running, on a model of EBS."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 The guests run at their own speed. KAGE_KERNEL selects another kernel for the returns.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Iterator

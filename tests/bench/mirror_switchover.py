@@ -1,7 +1,5 @@
 """Measure the moves of Debian's PostgreSQL on a default mirror, beside a restart on the same guests."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

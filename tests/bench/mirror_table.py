@@ -1,7 +1,5 @@
 """Mirror benchmark results, as `Figure` objects and as a Markdown table for docs/reference/benchmarks.md."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 Neither is configured for fencing, so neither resets a host.
 """
 
-from __future__ import annotations
-
 import re
 
 from tests.bench.pairs import ADDRESS, APPLICATION, DEVICE, Pair

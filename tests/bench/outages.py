@@ -1,7 +1,5 @@
 """Measure the outage that a client observes during a failover and during a switchover."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack

@@ -5,8 +5,6 @@ on it. One always runs on both nodes, so it shows which node has the address. Th
 application.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from abc import abstractmethod

@@ -4,8 +4,6 @@ The cluster follows the quick start in a mock account, and protects both units w
 containers, and a disk that both see stands in for the mirror.
 """
 
-from __future__ import annotations
-
 import compileall
 import os
 import sys

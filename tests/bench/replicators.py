@@ -1,7 +1,5 @@
 """The block devices that the mirror's benchmark compares: the mirror kit, DRBD and the bare disk."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Measure the copy of a restore on a model of a cold EBS volume, and extrapolate it to 1 TiB."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from pathlib import Path

@@ -5,8 +5,6 @@ separate process with an injected API latency. Each sample uses a new AWS sessio
 a standby: the EC2 client is loaded and has made one request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -6,8 +6,6 @@ clusters of more than two nodes use majority quorum. Clusters of up to 8 nodes r
 larger clusters are simulated.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -4,8 +4,6 @@ Run it with `python -m tests.bench.soak --hours 8`. The exit code is 1 if memory
 processes grew, if the cluster did not recover, or if no agent ran long enough to be evaluated.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

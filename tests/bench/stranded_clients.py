@@ -1,7 +1,5 @@
 """Measure how long after a takeover the last client of the previous owner is still waiting."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace

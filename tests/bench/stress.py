@@ -1,7 +1,5 @@
 """Measure false failovers and heartbeat jitter while four busy processes compete for each CPU core."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

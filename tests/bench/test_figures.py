@@ -1,7 +1,5 @@
 """Tests for formatting benchmark results and comparing them with their budgets."""
 
-from __future__ import annotations
-
 from tests.bench.figures import Figure, medians
 
 

@@ -1,7 +1,5 @@
 """Tests for the mirror benchmark's volume model, rate calculation and marking of CPU-bound results."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

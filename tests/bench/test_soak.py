@@ -1,7 +1,5 @@
 """Tests that the soak test distinguishes a resource leak from growth during warm-up."""
 
-from __future__ import annotations
-
 from tests.bench.soak import AgentRun
 
 

@@ -5,8 +5,6 @@ rounds. Each ratio compares adjacent rounds, so that other load on the host affe
 Each proxy has one thread, because threads that compete with wrk for a core spend their time on spinlocks.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

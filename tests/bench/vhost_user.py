@@ -6,8 +6,6 @@ flight have completed. That would halve the throughput of a disk with latency.
 The control messages follow the vhost-user protocol, and the queue is a virtio 1 split virtqueue.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import select

@@ -1,7 +1,5 @@
 """A guest whose data disk models a network volume: latency, provisioned limits and no volatile cache."""
 
-from __future__ import annotations
-
 import os
 import socket
 import time

@@ -1,7 +1,5 @@
 """Load balancer benchmarks: request prioritization under overload, and takeover time."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

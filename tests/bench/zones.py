@@ -5,8 +5,6 @@ surviving node resets itself, or if the service does not return. The delays are 
 of AWS.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

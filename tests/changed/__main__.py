@@ -1,7 +1,5 @@
 """Run the lint rules, the type checks and the tests that are closest to the changed files."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A pytest plugin that keeps the quick tests, and the slow tests of the files that `--with-slow` names."""
 
-from __future__ import annotations
-
 import pytest
 
 

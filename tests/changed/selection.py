@@ -5,8 +5,6 @@ The selection therefore follows the layout of `tests` and direct imports. It giv
 replace CI. All paths are relative to the checkout.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests the selection and the runner of `make test-changed`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -2,8 +2,6 @@
 current output.
 """
 
-from __future__ import annotations
-
 import io
 import os
 from collections.abc import Callable

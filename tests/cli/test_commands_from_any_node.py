@@ -1,7 +1,5 @@
 """Checks that a command which names a hierarchy or a resource has the same result from every node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial

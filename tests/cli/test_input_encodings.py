@@ -1,7 +1,5 @@
 """Tests that secrets are read alike however they were saved, and that undecodable arguments are reported."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests for argument parsing and for the subcommands that need no running agent."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import socket

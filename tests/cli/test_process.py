@@ -1,7 +1,5 @@
 """Tests for `kage` as a process: terminal output, pipes, Ctrl-C and output errors."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

@@ -3,8 +3,6 @@
 Every subcommand of the parser is either in `READ_ONLY` or has rows in `TABLE`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

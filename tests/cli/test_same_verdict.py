@@ -1,7 +1,5 @@
 """Tests that the file, the options, the forms and the query parameters judge the same text alike."""
 
-from __future__ import annotations
-
 import tomllib
 from argparse import ArgumentTypeError
 from functools import reduce

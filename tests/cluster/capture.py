@@ -1,7 +1,5 @@
 """Captures heartbeat datagrams for replay by tests/comm/flood.py: `python capture.py FILE PORT COUNT`."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The reference cluster for end-to-end tests, with call logging and fault injection for resource scripts."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import time

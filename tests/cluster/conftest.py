@@ -1,7 +1,5 @@
 """Fixtures that provide a cluster to each test. A cluster that a test left unchanged is reused."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs the web consoles of a test cluster's agents on the host, where the browser runs."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

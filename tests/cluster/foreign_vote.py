@@ -3,8 +3,6 @@
 The only command-line argument is the name of the hierarchy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import closing

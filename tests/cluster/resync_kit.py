@@ -4,8 +4,6 @@ A real mirror needs md and nbd, which only the virtual machine lab has. This kit
 through the replica contract, as the mirror kit does, so the agents and their reports are real.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@
 are never installed, so none of their services can start on the host.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """`kage lab check` against the AWS test server and real agents, with a client that writes in the VPC."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess

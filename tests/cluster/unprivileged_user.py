@@ -4,8 +4,6 @@ The script tries to access the process with the pid AGENT and each FILE, and pri
 succeeded as JSON. For SECONDS, it also sends random data to the comm paths' PORT and holds connections to it.
 """
 
-from __future__ import annotations
-
 import encodings.idna  # noqa: F401 (sockets need it, and the user nobody may be unable to import it later)
 import json
 import os

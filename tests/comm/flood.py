@@ -5,8 +5,6 @@ address receives five variants of each datagram: a replay, a truncated copy, a c
 copy with a random incarnation, and random bytes.
 """
 
-from __future__ import annotations
-
 import random
 import socket
 import sys

@@ -2,8 +2,6 @@
 free port.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
@@ -11,7 +9,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from dataclasses import replace
 from ipaddress import IPv4Address
-from typing import TypeVar, cast
+from typing import cast
 
 from agent.comm.comm import Comm
 from agent.comm.keys import KEY_BYTES, Keyring
@@ -38,7 +36,6 @@ SHORT_DEAD_AFTER = Heartbeat(
     interval_ms=50, dead_after_ms=1_000
 )  # For tests that wait for `dead_after` to expire.
 FORWARD = Forward(request=RequestId("r1"), command=TakeOutOfService(hierarchy=HierarchyId("garoon")))
-_E = TypeVar("_E")
 
 
 def clock_ms() -> Instant:
@@ -130,7 +127,7 @@ class Agent:
             on_event=self.events.append,
         )
 
-    def received(self, kind: type[_E]) -> list[_E]:
+    def received[E](self, kind: type[E]) -> list[E]:
         """Return the emitted events of type `kind`, omitting heartbeats that do not prove that the peer is
         alive.
         """

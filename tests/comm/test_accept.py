@@ -1,7 +1,5 @@
 """Tests that the cancellation of an accept loses no socket."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import suppress

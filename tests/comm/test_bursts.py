@@ -1,7 +1,5 @@
 """Tests that a long or frequently changing report delays neither votes nor lease renewals."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of messages and probes over UDP, between two transports that a scripted network connects."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tests of the cluster key file: permissions, format, rotation, and that secrets are never exposed."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of the challenge-response validation of heartbeats, using fixed times and challenges."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.comm.codec import MAX_ECHOES, ChallengeEcho, HeartbeatFrame

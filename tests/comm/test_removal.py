@@ -1,7 +1,5 @@
 """Tests that only an authentic heartbeat of a former host is answered with a removal notice."""
 
-from __future__ import annotations
-
 from agent.comm.codec import HeartbeatFrame, encode_heartbeat
 from agent.comm.keys import KEY_BYTES, Keyring
 from agent.comm.removal import RemovalNotices

@@ -2,8 +2,6 @@
 peer.
 """
 
-from __future__ import annotations
-
 from agent.core.events import HeartbeatHeard
 from agent.core.ids import later
 from tests.comm.harness import (

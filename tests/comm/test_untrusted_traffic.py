@@ -1,7 +1,5 @@
 """Tests that `Comm` withstands floods, replayed traffic and unauthenticated connections."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Tests that agents of adjacent versions communicate, in either upgrade order and after a downgrade."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

@@ -4,8 +4,6 @@ A datagram decrypts only if it is complete and unmodified, uses the cluster key,
 node on the intended path.
 """
 
-from __future__ import annotations
-
 import contextlib
 from copy import copy
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Valid configurations that contain the example of a built-in kit."""
 
-from __future__ import annotations
-
 import tomllib
 from functools import cache
 from pathlib import Path

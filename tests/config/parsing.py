@@ -1,7 +1,5 @@
 """Helpers that parse a configuration and look up its resources."""
 
-from __future__ import annotations
-
 from agent.config.load import parse
 from agent.config.model import Config
 from agent.core.ids import NodeId

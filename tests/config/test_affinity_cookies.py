@@ -1,7 +1,5 @@
 """Tests that pools behind the same load balancer cannot overwrite each other's affinity cookie."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

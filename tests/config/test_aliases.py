@@ -1,7 +1,5 @@
 """Tests that both spellings of an aliased TOML key mean the same, and that errors use the file's spelling."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests the `kage aws setup` command that is derived from a configuration."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that each invalid file in bad/ is rejected with exactly the messages in its `# expect:` comments."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the plans for the documented changes of load balancers that are in service."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cache
 from itertools import permutations, product

@@ -1,7 +1,5 @@
 """Tests of the rule conditions and client settings of a load balancer in cluster.toml."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.config.errors import ConfigError

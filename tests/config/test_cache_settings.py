@@ -1,7 +1,5 @@
 """Tests of a pool's cache settings in cluster.toml."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.config.errors import ConfigError

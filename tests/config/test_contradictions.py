@@ -1,7 +1,5 @@
 """Tests of the notes about settings that can never work, and of the overrides that must cause none."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated

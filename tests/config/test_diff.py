@@ -2,8 +2,6 @@
 rejects.
 """
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that automatic edits of the configuration file preserve the operator's layout and comments."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

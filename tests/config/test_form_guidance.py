@@ -1,7 +1,5 @@
 """Tests of what the forms propose and explain, and of dependencies that join two hierarchies."""
 
-from __future__ import annotations
-
 import json
 import tomllib
 from pathlib import Path

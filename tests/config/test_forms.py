@@ -1,7 +1,5 @@
 """Tests for the forms that edit a draft of the configuration."""
 
-from __future__ import annotations
-
 import difflib
 import tomllib
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Tests of the settings for packet forwarding in cluster.toml."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.config.errors import ConfigError

@@ -1,7 +1,5 @@
 """Tests of the model that a valid configuration file is parsed into."""
 
-from __future__ import annotations
-
 import hashlib
 import tomllib
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Network

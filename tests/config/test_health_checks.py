@@ -1,7 +1,5 @@
 """Tests of the `health-check` table of a resource."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

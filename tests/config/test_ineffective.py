@@ -1,7 +1,5 @@
 """Tests that a load balancer setting either takes effect, is rejected, or causes a warning with its line."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.config.errors import ConfigError

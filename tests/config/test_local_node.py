@@ -1,7 +1,5 @@
 """Tests of how a host finds its node by name or by address, in the agent and in the commands."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from pathlib import Path

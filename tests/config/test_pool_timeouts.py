@@ -1,7 +1,5 @@
 """Tests that a managed pool's inactivity timeout and approval timeout have separate keys."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

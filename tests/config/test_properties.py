@@ -1,7 +1,5 @@
 """Property tests that any input gives a `Config` or a `ConfigError`, and tests of duration parsing."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests the records of `kage init` and `kage unprotect`, which are keys, comments or both."""
 
-from __future__ import annotations
-
 import re
 from ipaddress import ip_address
 from pathlib import Path

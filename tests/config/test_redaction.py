@@ -1,7 +1,5 @@
 """Tests that a configuration value is shown only if its key is declared safe."""
 
-from __future__ import annotations
-
 import json
 import re
 import tomllib

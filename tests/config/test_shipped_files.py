@@ -1,7 +1,5 @@
 """Tests that the shipped example clusters and each kit's example.toml are valid."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 

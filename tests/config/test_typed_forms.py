@@ -1,7 +1,5 @@
 """Tests that forms normalize typed values, leave free text alone, and name each mistake at its field."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from functools import reduce

@@ -1,7 +1,5 @@
 """Rewrites a value as a user may paste it, or type it with a Japanese input method."""
 
-from __future__ import annotations
-
 from random import Random
 
 _PADDING = (" ", "  ", "\t", "\r\n", "\u00a0", "\u3000", "\u200b", "\ufeff")

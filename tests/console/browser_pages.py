@@ -4,8 +4,6 @@ Set KAGE_PAGES=all to check every state in every width, theme and language, incl
 checks.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 If KAGE_PICTURES names a directory, a picture of each stage is saved there, at each width.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import socket

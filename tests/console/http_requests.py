@@ -1,7 +1,5 @@
 """HTTP requests and sessions for the console tests."""
 
-from __future__ import annotations
-
 import http.client
 import json
 from typing import Any

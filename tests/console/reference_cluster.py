@@ -4,8 +4,6 @@ The two agents, their validation and their two-phase commit are real. The kits h
 act on no host.
 """
 
-from __future__ import annotations
-
 import asyncio
 import tomllib
 from collections.abc import Callable, Iterator, Sequence

@@ -4,8 +4,6 @@ Run it with `python -m tests.console.screenshot`. It needs `make setup-slow`, an
 language button, such as Debian's fonts-ipafont-gothic.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for protecting an application in the console, against real agents and a stand-in for systemd."""
 
-from __future__ import annotations
-
 import json
 import os
 from contextlib import contextmanager, redirect_stderr, redirect_stdout

@@ -1,7 +1,5 @@
 """Browser test for the list of backups in the details of a mirror."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.api.reports.backup_view import Backup

@@ -3,8 +3,6 @@
 Set KAGE_PICTURES to a directory to save screenshots there.
 """
 
-from __future__ import annotations
-
 import os
 import tomllib
 

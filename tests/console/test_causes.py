@@ -1,7 +1,5 @@
 """Browser tests that the first screen has the cause of a fault and its remedy, and says each once."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

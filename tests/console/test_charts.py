@@ -1,7 +1,5 @@
 """Tests of the console's buffer of metric samples, and of the route that serves it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

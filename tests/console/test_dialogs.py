@@ -1,7 +1,5 @@
 """Browser tests for the rule that a dialog loses no typed work."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Browser tests that a page is current or marked as old, and that it outlives the node that served it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that script output reaches an operator of the console, but no guest."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import re

@@ -1,7 +1,5 @@
 """Browser tests of what the console's screens show during incidents, and that they agree with each other."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the broadcast of the agent's event stream to browsers."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator

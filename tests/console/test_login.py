@@ -1,7 +1,5 @@
 """Tests for password login to a console that is exposed over TLS, and for the limit on failed logins."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import time

@@ -1,7 +1,5 @@
 """Browser tests for restarts, maintenance that moves services, balancer details, and visual cues."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.core.messages import AskKit, Maintain, Restart

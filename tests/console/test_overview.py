@@ -1,7 +1,5 @@
 """Browser tests for the Overview: outage facts, the event list, the zoom, and the resource table."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Browser tests for the console's commands: confirmation dialogs, role restrictions and stale requests."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -4,8 +4,6 @@ permissions.
 Set KAGE_REQUESTS_S to keep fuzzing for that many seconds.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -1,7 +1,5 @@
 """Tests of resource details and maintenance in the console: the roles on the server, and the dialogs."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import time

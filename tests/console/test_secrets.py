@@ -1,7 +1,5 @@
 """A seeded property test: no secret in a configuration reaches a log, a report or a support bundle."""
 
-from __future__ import annotations
-
 import json
 import logging
 import re

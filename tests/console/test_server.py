@@ -2,8 +2,6 @@
 permits.
 """
 
-from __future__ import annotations
-
 import hashlib
 import http.client
 import json

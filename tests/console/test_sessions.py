@@ -1,7 +1,5 @@
 """Tests that a console session, its admin token and its stream end when access is revoked."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Browser tests of the topology view: the states that its model derives, and the page that draws them."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests of how the console reads the agent's responses."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Example reports of clusters with any number of nodes, healthy or with one fault, for the topology view."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ Run it with `python -m tests.console.tutorial_pictures`. It has the same needs a
 With the arguments DIRECTORY LANGUAGE WIDTH, it saves a picture of every step there instead.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A harness that drives the core of a single node, for tests of how the node handles its own resources."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from agent.core.effects import (

@@ -1,7 +1,5 @@
 """A standby peer's report, for tests that use the single-node `Host` harness."""
 
-from __future__ import annotations
-
 from agent.core.enums import Phase, ResourceState
 from agent.core.ids import HierarchyId
 from agent.core.messages import (

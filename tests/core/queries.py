@@ -1,7 +1,5 @@
 """Queries that tests use to inspect the notices, actions and states of a simulated cluster."""
 
-from __future__ import annotations
-
 from agent.core.effects import Kind, Notice
 from agent.core.enums import Action, ResourceState
 from agent.core.ids import NodeId, Tag

@@ -1,7 +1,5 @@
 """The manual's reference cluster as a core model, with helpers to simulate it and to build its commands."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Helpers for a reference hierarchy with a replicated filesystem: its kit's reports and operator commands."""
 
-from __future__ import annotations
-
 from agent.core.effects import Answer
 from agent.core.events import ReplicasChanged
 from agent.core.ids import NodeId, Tag

@@ -1,7 +1,5 @@
 """Tests that configuration mistakes neither disturb running resources nor put a node into a reboot loop."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that corrected kit parameters apply immediately, and that results from the old ones are discarded."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.core.effects import Kind

@@ -2,8 +2,6 @@
 restarts.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from agent.core.effects import Kind

@@ -1,7 +1,5 @@
 """Tests that a node's work follows what has changed, and that overload costs no lease."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

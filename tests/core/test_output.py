@@ -1,7 +1,5 @@
 """Tests for the field that carries the output of applications, scripts and checks."""
 
-from __future__ import annotations
-
 from agent.core.text.output import attach_output, drop_output, find_output, reveal_output, with_output
 from agent.core.text.phrases import message
 from agent.i18n import LANGUAGES, in_english, texts

@@ -1,7 +1,5 @@
 """Tests of the core beside a peer whose release is too old for the cluster."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

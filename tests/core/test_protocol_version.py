@@ -1,7 +1,5 @@
 """Tests of protocol version negotiation and message downgrading during rolling upgrades and rollbacks."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import pytest

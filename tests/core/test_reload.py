@@ -1,7 +1,5 @@
 """Tests of loading a new configuration into the core while hierarchies are in service."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the agent's runtime: serial event processing, periodic steps of the core, and failure handling."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

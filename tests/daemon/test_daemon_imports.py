@@ -1,7 +1,5 @@
 """Tests that the agent defers slow imports, so that they do not delay its first heartbeats."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Tests that a failing background task or RPC handler is visible to the operator."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

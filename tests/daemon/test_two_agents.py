@@ -1,7 +1,5 @@
 """Tests with two real agent processes how switchovers, crashes and maintenance affect the applications."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

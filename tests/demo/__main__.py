@@ -4,8 +4,6 @@ The exit code is 0 only if all checks pass. Measurements are written to build/de
 build/demo-lab.json.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os
@@ -16,7 +14,6 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from agent.api.errors import ApiError
 from tests.demo import failover, interactive, load_balancers, mirrored
@@ -27,12 +24,9 @@ from tests.machines.lab import ClusterLab
 from tests.machines.leaks import HostState
 from tests.machines.machine import PATH, PROJECT, CommandFailedError, WaitTimeoutError
 
-L = TypeVar("L", bound=Cluster)
-F = TypeVar("F", bound=DemoMetrics)
-
 
 @dataclass(frozen=True)
-class Demo(Generic[L, F]):
+class Demo[L: Cluster, F: DemoMetrics]:
     """A demo: factories for its lab and its metrics, the scenario to run, and the path of its JSON output."""
 
     lab: Callable[[], L]
@@ -80,7 +74,7 @@ def main() -> int:
     return run(VIRTUAL_MACHINES) if options.lab else run(NAMESPACES)
 
 
-def run(demo: Demo[L, F]) -> int:
+def run[L: Cluster, F: DemoMetrics](demo: Demo[L, F]) -> int:
     """Run the demo's scenario in a new lab, verify that the lab leaks nothing, and return the exit code."""
     started = time.monotonic()
     host = HostState.capture()

@@ -4,8 +4,6 @@ As in a real cluster, each console runs on its node, where `kage console` looks 
 reaches it through a tunnel from the same port of the host.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import sys
@@ -67,5 +65,5 @@ def _responds(port: int) -> bool:
         try:
             connection.request("GET", "/")
             return connection.getresponse().status == 200
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return False

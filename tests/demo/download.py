@@ -1,7 +1,5 @@
 """A demo step in which one download continues through a power cut of the load balancer."""
 
-from __future__ import annotations
-
 import hashlib
 import sys
 

@@ -1,7 +1,5 @@
 """A web server that sends one file slowly, and a client that downloads it over a single connection."""
 
-from __future__ import annotations
-
 import hashlib
 import sys
 import time

@@ -1,7 +1,5 @@
 """Helpers that the demo scenarios share for printing, waiting, measuring and checking results."""
 
-from __future__ import annotations
-
 import sys
 import time
 from dataclasses import dataclass, field

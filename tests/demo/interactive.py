@@ -1,7 +1,5 @@
 """Interactive demos, which start the reference cluster and keep it running until Ctrl-C."""
 
-from __future__ import annotations
-
 import os
 import select
 import shlex

@@ -1,7 +1,5 @@
 """Interactive demo of two load balancers and three web servers behind one virtual IP address."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 

@@ -4,8 +4,6 @@ The machines are emulated and many times slower than real hosts, so the measurem
 limits.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from agent.api.reports import TimelineReport

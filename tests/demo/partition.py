@@ -1,7 +1,5 @@
 """The demo's two network failures: a partition between the nodes, and complete isolation of the owner."""
 
-from __future__ import annotations
-
 from tests.aws_server import Call
 from tests.demo.helpers import (
     WAIT_TIMEOUT_S,

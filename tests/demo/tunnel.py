@@ -4,8 +4,6 @@ The argument is the descriptor of a socket that listens in another namespace. Ea
 the same address and port in the namespace of this process.
 """
 
-from __future__ import annotations
-
 import socket
 import sys
 from contextlib import suppress

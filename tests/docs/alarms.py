@@ -5,8 +5,6 @@ call must also have a literal `Kind.X` argument. Otherwise the analysis fails, b
 kind.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 from collections.abc import Iterator

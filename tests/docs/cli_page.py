@@ -1,7 +1,5 @@
 """Generator of docs/reference/cli.md, which lists every subcommand and option of the `kage` parser."""
 
-from __future__ import annotations
-
 from argparse import Action, ArgumentParser
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator

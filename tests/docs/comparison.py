@@ -3,8 +3,6 @@
 The table is for docs/reference/benchmarks.md, and the chart is docs/images/peers.svg.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from html import escape
 from statistics import median

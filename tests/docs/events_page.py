@@ -2,8 +2,6 @@
 text.
 """
 
-from __future__ import annotations
-
 from agent.core.effects import Kind, Lasting
 from agent.i18n import texts
 from tests.docs.alarms import alarm_kinds

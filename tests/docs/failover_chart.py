@@ -7,8 +7,6 @@ failed node. The text above the bars gives the outages that the client measured.
 the run.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Generator of docs/reference/kits.md: the parameters of each kit and the IAM permissions of its example."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Iterator

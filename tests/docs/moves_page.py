@@ -1,7 +1,5 @@
 """Generator of the table of causes and checks in docs/reference/moves.md."""
 
-from __future__ import annotations
-
 import re
 
 from agent.moves.move_checks import MOVE_CHECKS, Check, MoveCause

@@ -1,7 +1,5 @@
 """MkDocs hook that adds every page not listed in mkdocs.yml to the site's navigation."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 

@@ -3,8 +3,6 @@
 The table is for docs/reference/benchmarks.md, and the chart is docs/images/overload.svg.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from html import escape

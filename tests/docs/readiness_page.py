@@ -1,7 +1,5 @@
 """Generator of docs/reference/readiness-checks.md: the effect of each finding of `kage ready`."""
 
-from __future__ import annotations
-
 from agent.api.reports.readiness_checks import CHECKS, Alarm, CheckId, Move, Row
 
 INTRODUCTION = """# Findings of the readiness check

@@ -1,7 +1,5 @@
 """Entry point of `make reference`, which writes the pages in docs/reference and the list of stores."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import MappingProxyType

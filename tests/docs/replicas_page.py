@@ -1,7 +1,5 @@
 """Generator of docs/reference/copies.md: the commands allowed in each state of a two-node mirror."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import combinations_with_replacement
 

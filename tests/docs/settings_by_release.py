@@ -1,7 +1,5 @@
 """Generator of the last section of docs/reference/toml.md, which lists what an older agent rejects."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ The pages link to each other and to source files by their relative paths in the 
 linked files are therefore copied to the same paths under build/docs/source, which MkDocs uses as its root.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Generates the list of stores in docs/development/formats.md from `agent.storage.stores`."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Extraction of the `<text>` elements of an SVG image, for tests of charts."""
 
-from __future__ import annotations
-
 from xml.etree import ElementTree as ET
 
 

@@ -1,7 +1,5 @@
 """Tests of the source analysis that finds alarm kinds, and of the operator action that each alarm names."""
 
-from __future__ import annotations
-
 import ast
 
 import pytest

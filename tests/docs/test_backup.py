@@ -4,8 +4,6 @@ A point-in-time copy of a disk image replaces the EBS snapshot. The EBS API call
 tests/backups/test_mirror_snapshot.py.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

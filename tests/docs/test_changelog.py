@@ -1,7 +1,5 @@
 """Tests that the changelog's steps for a downgrade are complete."""
 
-from __future__ import annotations
-
 from agent.core.effects import Kind
 from tests.machines.machine import PROJECT
 from tests.released.checkout import PREVIOUS_RELEASE, VERSIONS, recorded

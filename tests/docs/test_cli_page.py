@@ -1,7 +1,5 @@
 """Tests that the command reference describes every argument, although it states shared ones only once."""
 
-from __future__ import annotations
-
 import re
 
 from agent.cli.parser import build_parser

@@ -1,7 +1,5 @@
 """Evaluates the manual's metric filter on records in CloudTrail's format, where success has no errorCode."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of the table and chart that compare the benchmark results of Kagemusha and other cluster managers."""
 
-from __future__ import annotations
-
 from tests.bench.figures import Figure
 from tests.docs.comparison import draw, table
 from tests.docs.svg_text import svg_texts

@@ -1,7 +1,5 @@
 """Tests that the declaration of each event kind agrees with its use in the source and with its texts."""
 
-from __future__ import annotations
-
 import functools
 import re
 

@@ -1,7 +1,5 @@
 """Tests that the example configurations are valid, including the storage-only part that is applied first."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that the failover chart shows the results of a run, and that the manual quotes the same outage."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 A user who copies a documented policy must not grant more permissions than the generated policy does.
 """
 
-from __future__ import annotations
-
 import json
 import re
 

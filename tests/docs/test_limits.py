@@ -1,7 +1,5 @@
 """Test that the limits in docs/reference/limits.md match the constants in the code."""
 
-from __future__ import annotations
-
 import re
 
 from agent.api import event_filter

@@ -1,7 +1,5 @@
 """Tests that docs/reference/moves.md shows the table of checks that the agent uses."""
 
-from __future__ import annotations
-
 from agent.moves.move_checks import MOVE_CHECKS, Check, MoveCause
 from tests.docs.moves_page import TERMS, with_table
 from tests.docs.reference import FOLDER

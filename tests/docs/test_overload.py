@@ -1,7 +1,5 @@
 """Tests of the table and chart that present the results of the load balancer overload benchmark."""
 
-from __future__ import annotations
-
 from xml.etree import ElementTree
 
 from tests.docs.overload import ClassResult, draw, table

@@ -1,7 +1,5 @@
 """Holds every copy of the ports between the nodes to the product's table."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The other steps of the example need hosts with disks and are not run. The databa
 private namespaces, and the postgresql kit then starts the database with the example's configuration.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

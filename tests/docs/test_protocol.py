@@ -1,7 +1,5 @@
 """Tests that docs/development/protocol.md covers every report field and every fallback for enum values."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import fields
 

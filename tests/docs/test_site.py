@@ -1,7 +1,5 @@
 """Tests that the documentation site builds without warnings, with valid links, anchors, lists and tables."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

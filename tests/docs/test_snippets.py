@@ -1,7 +1,5 @@
 """Tests that the `kage` commands, TOML blocks and units in the documentation are syntactically valid."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

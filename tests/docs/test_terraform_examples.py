@@ -1,7 +1,5 @@
 """Tests of the settings that operators copy from the Terraform examples."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -4,8 +4,6 @@ The descriptions of types are written for error messages, which must stand alone
 names and paths once, and links to the list of event kinds.
 """
 
-from __future__ import annotations
-
 import re
 
 _REPLACEMENTS = (

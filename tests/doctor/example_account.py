@@ -2,8 +2,6 @@
 doctor` collects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from ipaddress import ip_network

@@ -1,7 +1,5 @@
 """A host with Debian's firewalld and ufw in namespaces of its own, and a peer without a firewall."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -2,8 +2,6 @@
 policy covers and a similar object that it does not.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from dataclasses import dataclass

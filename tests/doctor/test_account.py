@@ -1,7 +1,5 @@
 """Tests for the checks of `kage doctor` that evaluate the collected description of the AWS account."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from ipaddress import ip_network

@@ -3,8 +3,6 @@
 The run must not modify the account or raise an exception.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that an incomplete response of EC2 makes only the affected facts unavailable."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from ipaddress import ip_address

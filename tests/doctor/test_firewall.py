@@ -1,7 +1,5 @@
 """Tests of the firewall check with recorded rules. test_real_firewalls.py runs the firewalls themselves."""
 
-from __future__ import annotations
-
 import random
 from ipaddress import ip_address
 from pathlib import Path

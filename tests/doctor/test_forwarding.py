@@ -1,7 +1,5 @@
 """Tests for the doctor's checks of the VPC requirements of forwarding and self-balancing."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from dataclasses import replace

@@ -2,8 +2,6 @@
 configuration.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from dataclasses import replace

@@ -4,8 +4,6 @@ other objects.
 The fake AWS server enforces the policy's actions, resource ARNs and conditions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Iterator

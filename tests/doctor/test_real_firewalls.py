@@ -1,7 +1,5 @@
 """Tests the firewall check against Debian's firewalld and ufw, with real connections as the reference."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -5,8 +5,6 @@ The tests run on hosts made of namespaces, with a fake instance metadata service
 address.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import sys

@@ -1,7 +1,5 @@
 """Tests of the check that the SNS topics of a configuration have confirmed subscriptions."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from pathlib import Path

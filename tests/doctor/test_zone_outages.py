@@ -1,7 +1,5 @@
 """Tests for the analysis of availability-zone outages, on constructed facts."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from dataclasses import replace

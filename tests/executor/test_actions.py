@@ -1,7 +1,5 @@
 """Tests that every `StartAction` produces exactly one `ActionFinished`, however the kit behaves."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import gc

@@ -4,8 +4,6 @@ deleted.
 A background task must not overlap a restore or a remove of its resource.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that an operator's control request to a kit gets exactly one response, however the kit behaves."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Tests that an agent that runs out of file descriptors does not treat this as a resource failure."""
 
-from __future__ import annotations
-
 import contextlib
 import resource
 import socket

@@ -1,7 +1,5 @@
 """Tests of when the agent drains a hierarchy's clients, and of the conditions that end a drain."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Tests of health checks and `track` resources in running agents, against real HTTP servers."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests which actions of a kit recover a resource that has a health check."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

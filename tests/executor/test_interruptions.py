@@ -1,7 +1,5 @@
 """Tests which failed health checks a restart or a reload by the host's administrator excuses."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import replace

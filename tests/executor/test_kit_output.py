@@ -1,7 +1,5 @@
 """Tests that the texts of a user's own kit count as output, unless the kit separates its output."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.core.enums import Action

@@ -3,8 +3,6 @@
 The default timeouts are divided by ten: a stop has 12 s, and a start has 30 s.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

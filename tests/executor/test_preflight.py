@@ -1,7 +1,5 @@
 """Tests of the preflight checks, which validate a new configuration against the local host."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

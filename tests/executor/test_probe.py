@@ -1,7 +1,5 @@
 """Tests of single health checks, of the parser for their HTTP responses, and of `fall` and `rise`."""
 
-from __future__ import annotations
-
 import random
 import ssl
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of the warning about a kit that cannot determine which network targets are reachable."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock, Mock
 

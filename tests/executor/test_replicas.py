@@ -2,8 +2,6 @@
 non-owner.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

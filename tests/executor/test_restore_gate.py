@@ -1,7 +1,5 @@
 """The marker of an unfinished restore keeps the resources above a mirror's filesystem from starting."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 from pathlib import Path

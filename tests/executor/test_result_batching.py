@@ -1,7 +1,5 @@
 """Tests that results of simultaneous actions are batched, so that the cost is linear in their number."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

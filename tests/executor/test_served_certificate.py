@@ -1,7 +1,5 @@
 """Tests of the alarm for an expired certificate behind an HTTPS check that accepts any certificate."""
 
-from __future__ import annotations
-
 import ssl
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests which units get a start guard, and that a guard never outlives its resource unmentioned."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of a health check's start timeout, and of the report that a failed application still responds."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests the verification of a takeover: where the data lies, and which files a standby must have."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pwd

@@ -1,7 +1,5 @@
 """Tests of the condition for a check that hangs after a timeout or a recovery."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of measuring a hierarchy's memory and CPU usage, including processes that the agent did not start."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

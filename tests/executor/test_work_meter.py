@@ -1,7 +1,5 @@
 """Tests of the measurement of real processes."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

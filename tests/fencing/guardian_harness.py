@@ -1,7 +1,5 @@
 """A harness for tests that run real guardian processes without resetting the host."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

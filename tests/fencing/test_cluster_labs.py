@@ -2,8 +2,6 @@
 agents.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable
@@ -304,7 +302,7 @@ def test_cancelled_fencing_kills_fence_agent(
 def _is_running(pid: int) -> bool:
     try:
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
     return state != "Z"  # A killed orphan remains a zombie until init reaps it.
 

@@ -1,7 +1,5 @@
 """Tests which calls EC2 fencing makes and which responses it trusts, with a fake API and a virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from itertools import chain, repeat

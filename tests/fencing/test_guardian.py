@@ -2,8 +2,6 @@
 host stall.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -3,8 +3,6 @@
 The guardians are fakes with real files and locks. No process runs, so nothing can fence the host.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

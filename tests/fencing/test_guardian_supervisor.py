@@ -3,8 +3,6 @@
 The tests run real guardian processes. Self-fencing only writes to a file, so the host survives.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

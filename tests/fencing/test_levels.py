@@ -1,7 +1,5 @@
 """Tests of fencing levels: they are tried in order, with bounded retries, until one confirms the fencing."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of detecting what self-fencing would reset. Inside a container, it could reset the whole host."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

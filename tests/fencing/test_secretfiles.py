@@ -1,7 +1,5 @@
 """Tests that a configuration change is rejected only for the exposed secret files that it adds."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from agent.config.load import parse

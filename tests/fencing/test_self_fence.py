@@ -1,7 +1,5 @@
 """Tests that self-fencing continues even if a command, sysrq or the log hangs or fails."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

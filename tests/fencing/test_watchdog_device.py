@@ -1,7 +1,5 @@
 """Tests that the watchdog ioctl numbers and flags match the Linux header."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A model of the kernel's watchdog device, so that no test has to open a real watchdog."""
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

@@ -1,7 +1,5 @@
 """Keeps the tests of the guided commands from leaving copies in the host's /var/lib."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

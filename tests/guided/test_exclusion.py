@@ -1,7 +1,5 @@
 """Tests the lock that keeps two guided operations on one host apart."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that host requests refuse what is not an application's own, and name disks stably."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

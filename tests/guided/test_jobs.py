@@ -1,8 +1,6 @@
 """Tests what `kage doctor`, the upgrade plan and `kage unprotect` report about this host's jobs."""
 
 # ruff: noqa: F811 (the fixture)
-from __future__ import annotations
-
 import os
 import pwd
 from pathlib import Path

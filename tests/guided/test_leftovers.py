@@ -1,7 +1,5 @@
 """Tests that replaced originals are out of other users' reach, and that `kage doctor` finds earlier ones."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

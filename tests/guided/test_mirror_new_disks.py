@@ -1,7 +1,5 @@
 """`kage mirror create` and `wipe` on disks with unrecognised content."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

@@ -1,7 +1,5 @@
 """Pauses or interrupts each guided operation in each phase, and runs every changing command on both nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import product
 from random import Random

@@ -1,7 +1,5 @@
 """Tests that a copy of a tree either is complete or fails, when its source changes or cannot be read."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -1,7 +1,5 @@
 """Tests the record from which the console shows a guided command, and the state that the agent derives."""
 
-from __future__ import annotations
-
 import json
 import re
 from argparse import Namespace

@@ -1,7 +1,5 @@
 """Tests for the plan that the guided subcommands show, confirm and apply."""
 
-from __future__ import annotations
-
 import errno
 import io
 import json

@@ -1,7 +1,5 @@
 """Tests that the passes of a copy notice every change, and counts the work that they do for each entry."""
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -1,7 +1,5 @@
 """Tests that the journal of an interrupted `protect` or `unprotect` is a condition until it is resumed."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from types import SimpleNamespace

@@ -4,8 +4,6 @@ The files of the mirror and of the host a are real, and the host b has none of i
 are simulated. Wherever the service runs, a client verifies all acknowledged writes and adds another.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """Tests that the conditions of one node reach the health state of the others, and that they end."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of the headlines and figures that the agents of a virtual cluster report after a fault."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests in a virtual cluster that the first line of `kage status` names the cause on every node."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

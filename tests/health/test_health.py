@@ -1,7 +1,5 @@
 """Tests for the health state, which combines verdicts, backends, pools and active alarms."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, NamedTuple
 

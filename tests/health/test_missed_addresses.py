@@ -1,7 +1,5 @@
 """The warning about a missed virtual IP address in a virtual cluster, whose units have scripted sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

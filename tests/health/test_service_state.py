@@ -1,7 +1,5 @@
 """Tests of whether a hierarchy serves its clients, and of whether an interruption is planned."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

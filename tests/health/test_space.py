@@ -1,7 +1,5 @@
 """The warning about free space in a virtual cluster, whose hosts get disks with scripted figures."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Tests for verdicts, which state whether and where a hierarchy is in service, why, and what to do next."""
 
-from __future__ import annotations
-
 import re
 from copy import deepcopy
 from pathlib import Path

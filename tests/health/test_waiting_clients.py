@@ -1,7 +1,5 @@
 """Tests of the detection of frozen servers, with real accept queues on loopback and an injected clock."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Status reports and their expected verdicts, shared by the verdict tests and the console's page tests."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from msgspec import structs

@@ -2,8 +2,6 @@
 in the code.
 """
 
-from __future__ import annotations
-
 import ast
 import json
 import re

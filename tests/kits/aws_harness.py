@@ -1,14 +1,12 @@
 """Harness that runs the actions of AWS kits as the agent does: on one event loop, with one AWS session."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import pytest
 
@@ -17,7 +15,6 @@ from agent.aws.rate_limit import Rate
 from recovery_kits.contract import Check, Ec2, Finding, Kit
 from tests.aws_server import REGION, AwsServer
 
-T = TypeVar("T")
 NO_LIMIT = Rate(burst=1_000_000, per_s=1_000_000.0)
 HANG_TIMEOUT_MS = 400  # Read timeout in tests where a call hangs. A kit may wait for it three times.
 CHECKS_PER_CALL = 2  # Authority checks per AWS call: one before connecting, and one before sending the body.
@@ -40,7 +37,7 @@ class Agent:
             REGION, read_timeout_ms=read_timeout_ms, reads=NO_LIMIT, changes=NO_LIMIT, route53=NO_LIMIT
         )
 
-    def run(self, action: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, action: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine to completion on this agent's event loop."""
         return self.runner.run(action)
 
@@ -68,7 +65,7 @@ class KitDriver(ABC):
     def kit(self, **changes: Any) -> Kit[Any]:
         """Create a new kit, as after an agent restart. `changes` overrides the default parameters."""
 
-    def run_action(self, action: Coroutine[Any, Any, T]) -> T:
+    def run_action[T](self, action: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine to completion on the agent's event loop."""
         return self.agent.run(action)
 

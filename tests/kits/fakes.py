@@ -1,7 +1,5 @@
 """Fakes for the tools that the agent passes to a recovery kit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from recovery_kits.contract import CommandFailed

@@ -1,7 +1,5 @@
 """Fault injection rules that make the fake AWS return common service errors."""
 
-from __future__ import annotations
-
 from tests.aws_server import Rule
 
 

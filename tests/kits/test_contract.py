@@ -1,7 +1,5 @@
 """Tests that the kit contract suite and its pytest plugin detect kits that violate the contract."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

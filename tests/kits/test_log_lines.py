@@ -1,7 +1,5 @@
 """The selection of the evidence, on the output of Debian's applications."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

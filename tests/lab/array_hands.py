@@ -5,8 +5,6 @@ driver prints one line of JSON with an entry per call, either {"verb": …, "s":
 {"verb": …, "s": seconds, "error": …}. It stops at the first error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

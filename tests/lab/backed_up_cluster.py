@@ -1,7 +1,5 @@
 """PostgreSQL on a mirror between two guests, whose disks fake AWS can snapshot and restore."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections.abc import Callable

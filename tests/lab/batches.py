@@ -1,7 +1,5 @@
 """Batches of a long series of power cuts. Each batch is one test, so that an interrupted run can resume."""
 
-from __future__ import annotations
-
 CUTS_PER_BATCH = 10
 
 

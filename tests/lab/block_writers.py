@@ -10,8 +10,6 @@ With a further argument BURST_MS, all writers start one write together at that i
 `read DEVICE BLOCKS` prints the id that each block holds.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import random

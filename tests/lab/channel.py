@@ -1,7 +1,5 @@
 """The host side of a guest's control channel, which multiplexes requests, responses and process output."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import queue
@@ -64,7 +62,7 @@ class Channel:
         try:
             self._send(line.encode())
             response = responses.get(timeout=timeout_s)
-        except (BlockingIOError, queue.Empty):
+        except BlockingIOError, queue.Empty:
             raise GuestUnresponsiveError(
                 f"{self._name} did not respond to a {action} request within {timeout_s:g} s"
             ) from None
@@ -85,7 +83,7 @@ class Channel:
         try:
             with self._sending:
                 self._socket.sendall(line)
-        except (BrokenPipeError, ConnectionResetError):
+        except BrokenPipeError, ConnectionResetError:
             return  # The guest has exited. The reader thread fails all pending requests.
 
     def _read(self) -> None:

@@ -9,8 +9,6 @@
 Each guest has its own clock, so timestamps from different nodes cannot be compared.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

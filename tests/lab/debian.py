@@ -6,8 +6,6 @@ server as a systemd unit. A guest receives its hostname, network settings and ke
 DATABASE (`make lab-database`) has more packages preinstalled, because guests cannot reach a Debian mirror.
 """
 
-from __future__ import annotations
-
 import hashlib
 import shlex
 import shutil

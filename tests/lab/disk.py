@@ -11,8 +11,6 @@ The test process serves the disk to QEMU by NBD over a Unix socket, so that the 
 loses. Killing QEMU alone would lose nothing, because the host's page cache holds every write.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import random
@@ -143,7 +141,7 @@ class Disk:
                 connection = Connection(client, self._size_bytes)
                 if connection.negotiate():
                     self._serve_requests(connection, file)
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             return  # QEMU has exited, for example in a power cut.
         finally:
             os.close(file)

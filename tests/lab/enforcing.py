@@ -3,8 +3,6 @@
 `selinux_image.py` describes the policy.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ Each server's agent runs in a chroot (`tests.lab.nfs_chroot`). The client is in 
 reaches the servers through that subnet's VPC route table, as an application server does.
 """
 
-from __future__ import annotations
-
 from ipaddress import IPv4Interface
 
 from tests.lab import nfs_chroot

@@ -1,7 +1,5 @@
 """Harness for a mirror with a fine bitmap of several pages, under overlapping writers."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import contextmanager
 from itertools import combinations

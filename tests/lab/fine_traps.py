@@ -4,8 +4,6 @@ The test writes a function's name to `ARMED`. The next call of that function ren
 waits for its deletion.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from contextlib import suppress

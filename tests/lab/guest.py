@@ -6,8 +6,6 @@ Invariants:
 - Only /dev/vda and the second disk, which is mounted on /mnt/disk, survive a power cut.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

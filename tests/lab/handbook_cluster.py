@@ -4,8 +4,6 @@ A guest cannot see its virtio disk grow. Each data volume is therefore a loop de
 disk, with the names that a Nitro instance gives an EBS volume.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

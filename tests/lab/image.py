@@ -4,8 +4,6 @@
 sources. The packages are unpacked rather than installed, so none of their services can start on the host.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

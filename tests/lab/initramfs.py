@@ -4,8 +4,6 @@ The format is cpio "newc", as described in the kernel's
 Documentation/driver-api/early-userspace/buffer-format.rst.
 """
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Mapping
 from dataclasses import dataclass

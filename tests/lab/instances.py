@@ -3,8 +3,6 @@
 Their services and login shells find the AWS test server through systemd's default environment.
 """
 
-from __future__ import annotations
-
 import subprocess
 from contextlib import suppress
 from ipaddress import IPv4Interface

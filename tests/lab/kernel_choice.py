@@ -4,8 +4,6 @@ The newest kernel halves the cost of a guest. It comes from Debian's testing sui
 disappear at any time, so it is chosen only after a trial on this host. The fallback is the host's Linux 6.1.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

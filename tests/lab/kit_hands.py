@@ -8,8 +8,6 @@ first. The driver serves these requests (see `tests.lab.kit_rpc`):
 - {"do": "recover", "tag": …} recovers one resource, and "force_remove" stops one by force.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

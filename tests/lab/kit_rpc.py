@@ -6,8 +6,6 @@ Requests and responses are JSON:
     {"do": "restore", …} -> {"answer": …}, or {"error": "the reason of a KitError"}
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable

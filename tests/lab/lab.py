@@ -10,8 +10,6 @@ Network faults (`cut`, `partition`, `heal`) drop packets on the VPC's side, so a
 up. `Guest.set_carrier` takes the link itself down.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

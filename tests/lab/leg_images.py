@@ -1,7 +1,5 @@
 """Host-side access to the legs of a mirror, through the disk images of the guests."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

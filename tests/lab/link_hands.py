@@ -4,8 +4,6 @@ It prints the result as one line of JSON, or {"error": …, "errno": …} for an
 prints one line when it starts listening, and then one line for each dead link.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

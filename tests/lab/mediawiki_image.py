@@ -3,8 +3,6 @@
 The nodes and the application servers share the image. The wiki is not installed in it.
 """
 
-from __future__ import annotations
-
 from tests.lab import debian, image
 
 PACKAGES = ("haproxy", "mediawiki", "nfs-common", "nfs-kernel-server", "nftables", "php-mysql")

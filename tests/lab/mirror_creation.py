@@ -1,7 +1,5 @@
 """The steps of `kage mirror create` as direct API calls, because the command is slow to start in a guest."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from agent.api.client import AgentClient

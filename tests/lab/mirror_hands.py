@@ -12,8 +12,6 @@ these requests (see `tests.lab.kit_rpc`):
   It can also have new "parameters".
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import hashlib

@@ -1,7 +1,5 @@
 """Harness for testing the mirror kit between virtual machines, with a test driver in place of each agent."""
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

@@ -4,8 +4,6 @@ The checks do not rely on the code under test. They use the acknowledgements tha
 the application's data file on the mounted filesystem, and the disk images as read from the host.
 """
 
-from __future__ import annotations
-
 import struct
 import subprocess
 from collections.abc import Callable

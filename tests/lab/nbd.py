@@ -5,8 +5,6 @@ https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md. It raises EO
 disconnects, and ValueError for a protocol violation.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from dataclasses import dataclass

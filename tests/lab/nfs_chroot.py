@@ -5,8 +5,6 @@ starting at the root. The chroot bind-mounts every top-level directory except /m
 /mnt/disk. Like a real root filesystem, it is a different filesystem on each node.
 """
 
-from __future__ import annotations
-
 from tests.lab.guest import Guest
 
 ROOT = "/mnt/disk/root"

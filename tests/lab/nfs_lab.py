@@ -5,8 +5,6 @@ volume. db-03 is also the NFS client, and mounts the export through the virtual 
 which server is active. The servers' kits run in a chroot (`tests.lab.nfs_chroot`).
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from typing import Any

@@ -5,8 +5,6 @@ balancer is in front of the application, and a schedule backs up the mirror. A w
 incidents, and every warning and alarm.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

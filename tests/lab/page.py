@@ -3,8 +3,6 @@
 Each block follows a line such as `On db-01:` or `On both nodes:`, which determines where the block runs.
 """
 
-from __future__ import annotations
-
 import re
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass

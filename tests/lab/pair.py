@@ -1,7 +1,5 @@
 """Constants and helpers for the two-node mirror that the fixtures `mirror` and `calm` provide."""
 
-from __future__ import annotations
-
 from tests.lab.mirror_lab import MirrorLab, count_differing_blocks
 from tests.lab.writes import MOUNT
 

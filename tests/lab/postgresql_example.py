@@ -1,7 +1,5 @@
 """Harness that builds the cluster of examples/postgresql from its pages, and writes to its database."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 It sends several requests on each connection, so it notices both a closed port and a dropped connection.
 """
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 from http import HTTPStatus

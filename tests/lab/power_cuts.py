@@ -1,7 +1,5 @@
 """Repeated power cuts of the owner under write load, with a check that no acknowledged write is lost."""
 
-from __future__ import annotations
-
 import random
 
 from tests.lab.disk import some

@@ -1,7 +1,5 @@
 """Probes of the guests' networks and disks, for the tests of the lab itself."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from tests.lab.guest import Guest

@@ -3,8 +3,6 @@
 Guests always use emulation (TCG), because the lab also runs inside virtual machines, where nested KVM hangs.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Harness for a mirror with large chunks under overlapping writers, whose target leaves and returns."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

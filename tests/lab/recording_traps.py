@@ -4,8 +4,6 @@ A guest's copy of that release calls `install`. The test writes "METHOD TEXT" to
 that method whose arguments contain the text renames the file to `SPRUNG`, and waits for its deletion.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress

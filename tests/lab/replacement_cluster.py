@@ -1,7 +1,5 @@
 """Harness for node replacement: two instances that run the Debian package and a record server on a mirror."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ The state directory stands for the root volume. A new kit instance without relay
 disk is configured by an EBS link, from which the kit takes the volume's ID.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

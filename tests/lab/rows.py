@@ -4,8 +4,6 @@ It works like `tests.machines.records`, but writes to the table that SETUP creat
 it keeps its connection open and reconnects when the connection breaks.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

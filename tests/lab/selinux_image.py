@@ -11,8 +11,6 @@ Invariants:
   files lacks the capability to mount it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import subprocess
 import sys

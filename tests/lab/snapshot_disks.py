@@ -4,8 +4,6 @@ While a command runs, the harness copies a disk image for each new snapshot, and
 disk of a guest for each attached volume. It also creates the link that udev would.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """An emulated guest that boots a stock image from its own disk, on hardware that resembles EC2's Nitro."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

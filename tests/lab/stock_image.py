@@ -5,8 +5,6 @@ unless it is up to date. The packages and settings are those of the EC2 variant 
 docs/development/lab.md lists the differences.
 """
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 import struct

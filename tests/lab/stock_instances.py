@@ -3,8 +3,6 @@
 The lab configures nothing in a running guest: cloud-init and the image's own programs do.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """An operator who types the manual's commands on terminals of stock instances, and watches the cluster."""
 
-from __future__ import annotations
-
 import json
 import re
 import threading

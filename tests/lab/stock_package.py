@@ -4,8 +4,6 @@ A build in an emulated guest would take too long, and a guest reaches no package
 host's network, resolver, certificates and settings of pip.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import shutil

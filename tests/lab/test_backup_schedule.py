@@ -1,7 +1,5 @@
 """Real agents take a scheduled backup of a real mirror, and the standby tests it."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.backups.retention import SCHEDULED, TESTED

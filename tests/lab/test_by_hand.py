@@ -1,7 +1,5 @@
 """Tests that follow docs/tutorials/by-hand.md on two Debian instances with a real mirror."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the current agents start on the disks and the state that each release has written."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Power cuts under concurrent, overlapping writers on an encrypted mirror; KAGE_KILLS sets their number."""
 
-from __future__ import annotations
-
 import os
 import random
 import sys

@@ -1,7 +1,5 @@
 """Protects and unprotects an application in a browser, on Debian instances with a real mirror."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

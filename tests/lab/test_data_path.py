@@ -5,8 +5,6 @@ Each node holds the data in turn, so an outdated replica or original that comes 
 CI includes this test.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Tests of the lab's simulated disk (write cache, power cuts and faults), through a minimal NBD client."""
 
-from __future__ import annotations
-
 import errno
 import select
 import socket

@@ -1,7 +1,5 @@
 """The test in CI that boots the kernel of EC2 instances. Its emulation is too slow for more than one node."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab.guest import Guest

@@ -1,7 +1,5 @@
 """Tests of an encrypted mirror between real kernels, where relay processes carry the NBD traffic over TLS."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

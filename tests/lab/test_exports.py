@@ -1,7 +1,5 @@
 """Protects the groupware of examples/garoon with `kage protect --export`, and serves a real NFS client."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from ipaddress import IPv4Interface

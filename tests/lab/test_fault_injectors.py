@@ -4,8 +4,6 @@ A fault test passes trivially if its fault has no effect. Each test here therefo
 works without the fault, and fails with it.
 """
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The clients must see no stale file handle, no lost lock and no lost write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the kit tells an agent's array from one that another program has started, on real kernels."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab.lab import STABLE_GUEST

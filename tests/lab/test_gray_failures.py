@@ -2,8 +2,6 @@
 full.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab.disk import DiskFault, some

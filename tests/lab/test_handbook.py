@@ -3,8 +3,6 @@
 The tests share one cluster, which the commands of the quick start have formed, and depend on their order.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that the VM lab reports the reason when the host cannot run guests or the images are not built."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

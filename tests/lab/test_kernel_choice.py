@@ -1,7 +1,5 @@
 """Tests that `make lab` falls back to Linux 6.1 if the newest User-Mode Linux is unusable, and says so."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 

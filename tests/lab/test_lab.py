@@ -1,7 +1,5 @@
 """Tests of the VM lab itself: boot, commands, the operations that only emulated guests have, and cleanup."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Test of the `lvm` kit with real LVM tools and device mapper in a guest."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator

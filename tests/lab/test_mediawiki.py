@@ -1,7 +1,5 @@
 """Runs examples/mediawiki, the reference system, through a network failure of the owner and back."""
 
-from __future__ import annotations
-
 import re
 import time
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests of the mirror kit's guarantees under node and network failures, on real kernels and disks."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

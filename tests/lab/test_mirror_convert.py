@@ -1,7 +1,5 @@
 """Tests that convert an existing filesystem to a mirror in place and back, with real agents and `kage`."""
 
-from __future__ import annotations
-
 import re
 import sys
 

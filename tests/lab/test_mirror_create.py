@@ -1,7 +1,5 @@
 """Test of a mirror whose creation is interrupted by a power cut."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab.disk import everything

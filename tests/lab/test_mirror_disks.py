@@ -1,7 +1,5 @@
 """Tests of the mirror kit's guarantees when disks fail, hang or are modified directly, on real kernels."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

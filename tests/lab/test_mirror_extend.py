@@ -1,7 +1,5 @@
 """Test that adds a third node to a mirror and then removes the second, under write load."""
 
-from __future__ import annotations
-
 import pytest
 
 from recovery_kits.mirror.server.identity import CONNECTION_NAME

@@ -1,7 +1,5 @@
 """Tests with real agents that a planned stop which fails on a mirror loses no acknowledged write."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

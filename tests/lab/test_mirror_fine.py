@@ -1,7 +1,5 @@
 """Tests that no fault loses data or blocks writes while the pages of a fine bitmap move to RAM and back."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a planned reconnection keeps a replica in sync, and that no fault during one loses data."""
 
-from __future__ import annotations
-
 import pytest
 
 from recovery_kits.mirror.fine.helper import PROCESS_NAME

@@ -1,7 +1,5 @@
 """Tests on real kernels that the source of an encrypted mirror does not wait for a target that hangs."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 

@@ -5,8 +5,6 @@ Most tests share one cluster. Each ends with the service running, both replicas 
 filesystem without errors.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests of a mirror whose nodes run different kernels: the lab's usual one, and Debian's newest."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the current kit ends a recording of release 0.7.0 in each state, and that no write is lost."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Tests of the array's settings and on-disk metadata against a real kernel and the standard disk tools."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

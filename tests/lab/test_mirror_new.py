@@ -1,7 +1,5 @@
 """Tests that a new mirror and a planned start copy only what has been written, on real kernels."""
 
-from __future__ import annotations
-
 import signal
 import sys
 import time

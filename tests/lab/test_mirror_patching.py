@@ -1,7 +1,5 @@
 """Runs the `kage` commands of docs/how-to/patch-a-cluster.md on a real mirror, during resyncs."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab.mirrored_cluster import WAIT_TIMEOUT_S, MirroredCluster

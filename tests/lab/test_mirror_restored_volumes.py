@@ -3,8 +3,6 @@
 The tests share two guests, and each leaves the mirror stopped with identical replicas.
 """
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that an interrupted full resync continues where it stopped, and leaves identical legs."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

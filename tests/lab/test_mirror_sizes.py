@@ -3,8 +3,6 @@
 The disks are loop devices on files in the guests' memory, so no test waits for a large full resync.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

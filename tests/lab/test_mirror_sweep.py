@@ -1,7 +1,5 @@
 """Tests of the sweep, on kernels that leave a chunk dirty if it was written during a resync."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

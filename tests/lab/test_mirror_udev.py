@@ -1,7 +1,5 @@
 """Tests that a replica which udev or an operator adds to a mirror's array never passes as in sync."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab.debian import DATABASE

@@ -1,7 +1,5 @@
 """Test of disks that read as random bytes, as new encrypted EBS volumes do, with real agents and `kage`."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

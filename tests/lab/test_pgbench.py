@@ -1,7 +1,5 @@
 """PostgreSQL under pgbench on a 100 GiB mirror with default parameters survives a power cut of its node."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

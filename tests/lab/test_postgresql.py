@@ -5,8 +5,6 @@ The power cuts happen under load, and KAGE_KILLS sets their number. Their timing
 repeated runs cover more cases.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Iterator

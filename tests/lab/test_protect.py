@@ -1,7 +1,5 @@
 """Runs the tutorial for a whole application, and the README of examples/postgresql, on Debian instances."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """From `kage protect --backup-every` to restores of PostgreSQL, on Debian instances with the package."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial

@@ -4,8 +4,6 @@ The later tests check the resulting cluster against the table of systemd behavio
 docs/reference/systemd.md.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import signal

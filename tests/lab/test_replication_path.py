@@ -1,7 +1,5 @@
 """Test that `kage config apply` changes a mirror's comm path while the service keeps running."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab.lab import STABLE_GUEST

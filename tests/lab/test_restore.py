@@ -1,7 +1,5 @@
 """Tests `kage mirror restore` with PostgreSQL on a real mirror, also through power cuts and kills."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -1,7 +1,5 @@
 """Restores a scheduled backup of PostgreSQL after one disaster after another, as the manual describes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

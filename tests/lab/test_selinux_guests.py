@@ -1,7 +1,5 @@
 """The negative control of the SELinux tests: their guests confine services, and report what they deny."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab.enforcing import open_lab

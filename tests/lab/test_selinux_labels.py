@@ -3,8 +3,6 @@
 A boot is expensive, so the story continues after a wrong label, and reports all of them at its end.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from concurrent.futures import ThreadPoolExecutor

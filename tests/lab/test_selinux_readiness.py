@@ -1,7 +1,5 @@
 """Tests that readiness names the SELinux settings which a standby lacks, and that its commands align them."""
 
-from __future__ import annotations
-
 import json
 import re
 

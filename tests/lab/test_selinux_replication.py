@@ -5,8 +5,6 @@ process that does the I/O, as later kernels do. The tests share a cluster, and e
 in which the previous one has left it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs the manual's SFTP example on a real mirror, with a client that has pinned the host key."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

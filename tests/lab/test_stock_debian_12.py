@@ -4,8 +4,6 @@ Before the tutorial's last step, the hosts go through what later months bring. E
 hosts that the previous one has left. No setting of the product is changed.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import time

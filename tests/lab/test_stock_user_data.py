@@ -1,7 +1,5 @@
 """Boots the user data of the Terraform modules through the cloud-init of Debian 12's image for EC2."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

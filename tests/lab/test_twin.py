@@ -1,7 +1,5 @@
 """Compares PostgreSQL on a real mirror, under a watchdog and with the default checks, with a plain guest."""
 
-from __future__ import annotations
-
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Tests that User-Mode Linux guests are isolated from the host, even if their kernel fails."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import shutil

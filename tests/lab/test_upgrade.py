@@ -4,8 +4,6 @@ The tests build on each other. With `-s`, each step prints its lost writes, fail
 notifications.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

@@ -4,8 +4,6 @@ The hierarchy has only the keys that it needs. Its standby has other settings th
 release does not notice. The tests build on each other.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

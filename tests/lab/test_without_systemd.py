@@ -1,7 +1,5 @@
 """Test of the Debian package on a minimal Debian 12 without systemd, as in containers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Protects and unprotects Debian's WordPress on a real mirror, with a power cut during each command."""
 
-from __future__ import annotations
-
 import json
 import secrets
 

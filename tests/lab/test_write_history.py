@@ -1,7 +1,5 @@
 """Tests that the checker of the power-cut test rejects lost writes and accepts what concurrency permits."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab.block_writers import BLOCK_BYTES, CORRUPT, UNWRITTEN, decode, encode

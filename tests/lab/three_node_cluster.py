@@ -2,8 +2,6 @@
 replicas.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ Unless it is given the frequency, a guest kernel calibrates the TSC within a few
 the host preempts QEMU at that moment, the guest's clock can run at the wrong rate until it is powered off.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import mmap

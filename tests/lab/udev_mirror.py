@@ -1,7 +1,5 @@
 """Harness for a two-node mirror on hosts where udev or an operator adds replicas to the array."""
 
-from __future__ import annotations
-
 import itertools
 import subprocess
 

@@ -1,7 +1,5 @@
 """The steps of docs/how-to/upgrade.md on a `PackagedCluster`, each with the checks that it must pass."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

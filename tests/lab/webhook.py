@@ -4,8 +4,6 @@
 there.
 """
 
-from __future__ import annotations
-
 import json
 import ssl
 import subprocess

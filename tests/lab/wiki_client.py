@@ -1,7 +1,5 @@
 """A client of MediaWiki's API, which runs curl on a lab machine and keeps one session."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A write supersedes another if it started after the other had ended. Writes that 
 disk in either order, and md does not make the legs agree on that order.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass

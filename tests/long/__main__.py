@@ -1,7 +1,5 @@
 """Run slices of the long tests in the current checkout, and resume where an earlier run stopped."""
 
-from __future__ import annotations
-
 import argparse
 import signal
 import subprocess

@@ -6,8 +6,6 @@ Invariants:
   one run, and are otherwise all repeated, unless their module is listed in `slices.INDEPENDENT`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from pathlib import Path

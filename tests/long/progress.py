@@ -1,7 +1,5 @@
 """The record of a slice's passed tests, from which an interrupted or failed run resumes."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -4,8 +4,6 @@ A test belongs to the first slice with a pattern that matches the start of its i
 pattern, only `*` is special. The last slice matches every test, so a new test cannot be left out.
 """
 
-from __future__ import annotations
-
 import os
 from fnmatch import fnmatchcase
 

@@ -1,7 +1,5 @@
 """Tests that the slices run every long test exactly once, and that an interrupted slice resumes."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

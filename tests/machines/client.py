@@ -5,8 +5,6 @@ every SECONDS. A write opens a connection, sends one line and reads one reply; i
 within 200 ms. Each reply "ok N" appends a line "SOURCE SECONDS" (CLOCK_BOOTTIME) to FILE.
 """
 
-from __future__ import annotations
-
 import errno
 import selectors
 import socket

@@ -7,8 +7,6 @@ provisions them and posts its own `World` to that path. With `new`, the account 
 prepared for a cluster, the nodes get their role's credentials from IMDS, and IAM is enforced.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import sys
@@ -66,7 +64,7 @@ class Cloud(Control):
         """Return whether the fake AWS process responds on its control socket."""
         try:
             self._request("faults")
-        except (FileNotFoundError, ConnectionRefusedError):
+        except FileNotFoundError, ConnectionRefusedError:
             return False
         return True
 

@@ -1,7 +1,5 @@
 """Web consoles for the nodes of a lab. They run on the host, where a benchmark can signal and flood them."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 from pathlib import Path

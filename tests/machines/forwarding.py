@@ -5,8 +5,6 @@ subnet behind its own stateful filter, and the virtual address is a route. The f
 group that adopts a connection midstream, and drops every packet that does not fit a tracked connection.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Sequence
 

@@ -7,8 +7,6 @@ with ClusterLab({"cluster.preset": "fast"}) as lab:
     lab.wait_in_service("db-02")
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

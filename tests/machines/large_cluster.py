@@ -4,8 +4,6 @@ The agents, load balancers and web servers are real; the database is a sleeping 
 load balancer nodes are the voters, so the cluster needs no AWS arbiter.
 """
 
-from __future__ import annotations
-
 import sys
 
 from agent.api.errors import ApiError

@@ -1,7 +1,5 @@
 """Leak detection for test labs: processes, mounts, network devices and files left on the host."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path

@@ -3,8 +3,6 @@
 Three web servers run in the simulated VPC and serve requests behind the cluster's virtual IP address.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Mapping

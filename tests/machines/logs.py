@@ -1,7 +1,5 @@
 """Helpers for reading the log files of a lab's machines."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 

@@ -4,8 +4,6 @@ Invariants:
 - A machine shares only its `disk` directory and the paths outside /run, /mnt and /tmp with the host.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import signal

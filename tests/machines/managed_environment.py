@@ -1,7 +1,5 @@
 """Base class for test environments that are set up on entering a `with` block and torn down on leaving it."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from types import TracebackType
 from typing import Self

@@ -5,8 +5,6 @@ requests at a time and sleeps for SERVICE_TIME_MS in each. This limits its throu
 CPU time. `/login` sets a session cookie, `/static` is cacheable, and `/health` is answered immediately.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import sys
@@ -32,7 +30,7 @@ class Backend:
                         await asyncio.sleep(self._service_time_s)
                 writer.write(self._response(path))
                 await writer.drain()
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             writer.close()  # The client has disconnected.
 
     def _response(self, path: bytes) -> bytes:

@@ -3,8 +3,6 @@
 Run it as `python tests/machines/name_server.py LISTEN_ADDRESS ANSWER_ADDRESS`.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 import sys

@@ -1,7 +1,5 @@
 """Clients that never reconnect, and their server, to show which connections survive a fault."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import signal

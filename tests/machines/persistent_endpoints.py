@@ -3,8 +3,6 @@
 The server answers each line or datagram with its name. The clients write their states to a file.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

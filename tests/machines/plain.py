@@ -1,7 +1,5 @@
 """Base class for a cluster of any number of simulated machines on two networks, without AWS or clients."""
 
-from __future__ import annotations
-
 import secrets
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """Protocols for code that works with both namespace machines and virtual machines."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Mapping
 from pathlib import Path

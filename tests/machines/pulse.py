@@ -4,8 +4,6 @@ FILE holds eight bytes: the latest time at which the machine was certainly runni
 CLOCK_BOOTTIME. All namespace machines of a lab share that clock.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

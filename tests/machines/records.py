@@ -6,8 +6,6 @@ record to FILE, with the time of the reply (CLOCK_BOOTTIME). A retried record ma
 the first record number; two writers to the same server must use disjoint numbers.
 """
 
-from __future__ import annotations
-
 import socket
 import sys
 import time

@@ -5,8 +5,6 @@ with the overrides in `SETTINGS` and any that a test adds. Every lab has its own
 labs can run in parallel.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 import shutil
@@ -16,7 +14,7 @@ from abc import abstractmethod
 from collections.abc import Callable
 from ipaddress import IPv4Interface
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
@@ -65,10 +63,7 @@ SETTINGS: Settings = {
 }
 
 
-M = TypeVar("M", bound=MachineLike)
-
-
-class ReferenceCluster(ManagedEnvironment, Generic[M]):
+class ReferenceCluster[M: MachineLike](ManagedEnvironment):
     """A context manager that runs the two-node reference cluster, with its VPC and fake AWS, on the local
     host.
     """

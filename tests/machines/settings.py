@@ -1,7 +1,5 @@
 """Apply overrides, given as dotted keys, to the text of a cluster.toml."""
 
-from __future__ import annotations
-
 import json
 import tomllib
 from collections.abc import Iterator, Mapping

@@ -4,8 +4,6 @@ As with KillMode=process, processes that the agent started survive it. They are 
 off.
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Tests that `kage` works without options in the shell that the interactive demos open on a node."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess

@@ -2,8 +2,6 @@
 overrides.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 import tomllib

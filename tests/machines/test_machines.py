@@ -1,7 +1,5 @@
 """Tests of the namespace machines: boot, connectivity on both networks, fault injection and cleanup."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -6,8 +6,6 @@ Latency is measured from the scheduled send time, which avoids coordinated omiss
 generator's own delay.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import Counter

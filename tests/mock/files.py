@@ -1,7 +1,5 @@
 """Configurations and policies for the tests of the mock account."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

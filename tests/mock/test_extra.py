@@ -1,7 +1,5 @@
 """The extra `mock`, and the error without it."""
 
-from __future__ import annotations
-
 import tomllib
 from importlib import metadata
 from pathlib import Path

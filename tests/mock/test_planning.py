@@ -1,7 +1,5 @@
 """The account that is derived from a configuration."""
 
-from __future__ import annotations
-
 import json
 import random
 from ipaddress import IPv4Address, IPv4Network

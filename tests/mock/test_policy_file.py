@@ -1,7 +1,5 @@
 """The validation and the evaluation of a user's IAM policy."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

@@ -1,7 +1,5 @@
 """The mock account as the nodes see it, served on the loopback interface."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Callable, Iterator

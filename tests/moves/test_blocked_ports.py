@@ -1,7 +1,5 @@
 """Tests the search for ports of a service that are filtered only on a standby."""
 
-from __future__ import annotations
-
 import errno
 from itertools import chain, repeat
 from unittest.mock import AsyncMock

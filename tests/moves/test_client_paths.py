@@ -1,7 +1,5 @@
 """Tests of running agents that probe a virtual address, for which a second loopback address stands in."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests a `link` with a `comm_path` on a virtual cluster whose nodes have two interfaces."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Tests that only a port which serves another resource on loopback, and never has answered, is local."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import closing
 from unittest.mock import AsyncMock, Mock

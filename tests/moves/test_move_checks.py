@@ -1,7 +1,5 @@
 """Tests that every planned move has the same checks, with whole agents in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """Tests the return of a hierarchy whose clients are lost after a planned move, on a virtual cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from ipaddress import ip_address

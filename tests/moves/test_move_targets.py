@@ -1,7 +1,5 @@
 """Tests the check of a planned move's target and its effect on readiness, with two in-process agents."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests the replication of the records of guided operations, and the commands that they refuse."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack, asynccontextmanager
 from types import SimpleNamespace

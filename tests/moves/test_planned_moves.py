@@ -3,8 +3,6 @@
 In each scenario, the hierarchy `app` starts on a, and b is its standby. Its resource counts as one of AWS.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable

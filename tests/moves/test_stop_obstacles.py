@@ -1,7 +1,5 @@
 """Tests the search for obstacles on the owner, with two in-process agents."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from pathlib import Path

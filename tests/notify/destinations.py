@@ -1,7 +1,5 @@
 """TOML templates for the notification destinations that the tests configure."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 SCRIPT = """

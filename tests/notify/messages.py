@@ -1,7 +1,5 @@
 """Factories for the notices and notification messages that the tests send."""
 
-from __future__ import annotations
-
 from agent.core.effects import Kind, Notice, Severity
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag
 from agent.notify.message import NoticeMessage, build_message

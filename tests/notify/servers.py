@@ -2,8 +2,6 @@
 for them.
 """
 
-from __future__ import annotations
-
 import base64
 import datetime
 import email

@@ -1,7 +1,5 @@
 """Tests that `kage notify test` and `kage check` detect broken notification destinations in advance."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests of the table of active conditions: its events, its masking and its bounds."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

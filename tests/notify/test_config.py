@@ -2,8 +2,6 @@
 permissions.
 """
 
-from __future__ import annotations
-
 import re
 from ipaddress import ip_address
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the webhook formats for Slack, Teams and PagerDuty, against mocks of their receivers."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

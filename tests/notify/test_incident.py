@@ -1,7 +1,5 @@
 """Tests of the filters and the message formats for incidents, and for a takeover from a lost node."""
 
-from __future__ import annotations
-
 import email
 import email.policy
 import json

@@ -3,8 +3,6 @@
 A mail counts as sent once the server has accepted it, even if the rest of the session fails.
 """
 
-from __future__ import annotations
-
 import socket
 from dataclasses import replace
 from pathlib import Path

@@ -2,8 +2,6 @@
 sanitization.
 """
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the notifier with several destinations: isolation from each other, reloads and restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

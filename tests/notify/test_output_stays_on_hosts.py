@@ -3,8 +3,6 @@
 No configuration contains the planted secrets, so masking cannot hide them.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

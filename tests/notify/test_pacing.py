@@ -1,7 +1,5 @@
 """Tests of the rate at which a whole cluster publishes to an SNS topic, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Tests of the alerts that a cluster of real agents, in virtual time, leaves in a mock of PagerDuty."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the script destination with real scripts: the notice on standard input, failures and timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -4,8 +4,6 @@ Each `receive` takes a request's body and returns the HTTP status. The mocks are
 they also reject whatever the vendor would interpret instead of displaying it.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from datetime import datetime

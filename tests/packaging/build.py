@@ -4,8 +4,6 @@
 The packaging tests run this script.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import shutil

@@ -3,8 +3,6 @@
 A finished cache directory is shared between tests and must not be modified.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Fixtures of the packaging tests: one shared build, and a scratch root filesystem for each test."""
 
-from __future__ import annotations
-
 import dataclasses
 import platform
 import shutil

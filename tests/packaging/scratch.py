@@ -5,8 +5,6 @@ in the namespaces of a `Machine`, so the host does not see it, and all processes
 systemd does not run in it, but a fake `systemctl` can record its calls.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.machines.machine import Machine

@@ -1,7 +1,5 @@
 """A smoke test for any installation: validate a configuration, start an agent and query its status."""
 
-from __future__ import annotations
-
 from tests.packaging.scratch import ScratchRoot
 from tests.support.reset_guard import PROGRAM
 

@@ -1,7 +1,5 @@
 """Tests that `kage demo` works from the wheel, outside the checkout, without root and without namespaces."""
 
-from __future__ import annotations
-
 import os
 import platform
 import subprocess

@@ -1,7 +1,5 @@
 """Tests the tutorial of `kage demo FILE` and the examples from the wheel, as an ordinary user."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that each package format needs only its own build tool."""
 
-from __future__ import annotations
-
 import shutil
 import tomllib
 from functools import partial

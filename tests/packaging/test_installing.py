@@ -2,8 +2,6 @@
 agent.
 """
 
-from __future__ import annotations
-
 import gzip
 import os
 import re

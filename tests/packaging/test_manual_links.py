@@ -1,7 +1,5 @@
 """Tests that every link in the manual leads to an installed file, after a package or pip has installed it."""
 
-from __future__ import annotations
-
 import re
 import tarfile
 import zipfile

@@ -3,8 +3,6 @@
 The distribution packages are tested in test_installing.py and tests/lab/test_without_systemd.py.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

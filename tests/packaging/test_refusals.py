@@ -1,7 +1,5 @@
 """Tests when both packages refuse an installation, with a stand-in for the running agent."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from pathlib import Path

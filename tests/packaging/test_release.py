@@ -1,7 +1,5 @@
 """Tests of a release's SBOM, checksums and signature, and of the dependency audit that a release requires."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

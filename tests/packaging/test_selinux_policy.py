@@ -1,7 +1,5 @@
 """Guards that an installation leaves the host's SELinux policy alone."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of a package upgrade under a real systemd, including refused, failed and repeated upgrades."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that every kind of source tree gets a version that pip, dpkg and rpm sort between the releases."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that the wheel is reproducible and contains only the project, and that its version converts."""
 
-from __future__ import annotations
-
 import os
 import zipfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Helpers that run git, read the version of a source tree and compare versions."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from itertools import pairwise

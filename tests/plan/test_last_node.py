@@ -1,7 +1,5 @@
 """Tests of the predictions for an incident that removes the last running agent."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """Tests that a plan follows many hierarchies exactly, without evaluating each after every event."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import Mock
 

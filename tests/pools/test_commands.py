@@ -1,7 +1,5 @@
 """Tests of how operator commands change the state of a pool."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

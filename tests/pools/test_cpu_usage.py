@@ -1,7 +1,5 @@
 """Tests of a worker's CPU utilization, averaged over a minute."""
 
-from __future__ import annotations
-
 from collections import namedtuple
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a health policy moves or restarts a hierarchy at a limited rate, in a simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of the conditions that violate a health policy, and of the limits on the restarts that follow."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta

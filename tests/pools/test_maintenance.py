@@ -1,7 +1,5 @@
 """Tests of the maintenance of workers and pools, with real agents and `kage` in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that load balancers catch up with the drains and rule switches that they missed."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Mapping

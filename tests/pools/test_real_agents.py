@@ -1,7 +1,5 @@
 """Tests of managed pools with real agent processes, including the loss of a worker or of the planner."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

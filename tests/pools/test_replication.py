@@ -1,7 +1,5 @@
 """Tests of the responses and notices for a change of pool state that the voters cannot confirm or persist."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

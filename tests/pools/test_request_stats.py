@@ -2,8 +2,6 @@
 counters.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from agent.pools.request_stats import MAX_IDLE_S, RequestStats

@@ -1,7 +1,5 @@
 """Tests of pool instances that kept running while their worker's agent, or every voter, was down."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

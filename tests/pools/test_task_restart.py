@@ -1,7 +1,5 @@
 """Tests that a failure of the pools task neither interrupts assigned work nor causes a stale assignment."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

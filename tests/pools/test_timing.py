@@ -1,7 +1,5 @@
 """Tests of how and how quickly pools replace, add and restart instances, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from datetime import UTC, datetime

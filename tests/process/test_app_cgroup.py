@@ -1,7 +1,5 @@
 """Tests that processes left running by commands are moved out of the agent's control group."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

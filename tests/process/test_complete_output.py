@@ -1,7 +1,5 @@
 """Tests that a caller that parses a command's output gets all of it, or an error."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import os

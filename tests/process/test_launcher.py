@@ -1,7 +1,5 @@
 """Tests that a command behaves the same whether it is started directly or through setpriv."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that the output of commands and of their daemons is logged as it arrives and is bounded in size."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of the per-resource control group, which tracks a resource's processes and kills leftover ones."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

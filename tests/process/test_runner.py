@@ -1,7 +1,5 @@
 """Tests that `Runner` terminates cancelled commands, leaves daemons running, and never blocks the agent."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import resource

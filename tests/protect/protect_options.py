@@ -1,7 +1,5 @@
 """Builds the options of `kage protect` as its handler does."""
 
-from __future__ import annotations
-
 from agent.cli.common.arguments import read_options
 from agent.cli.parser import parse_arguments
 from agent.protect.options import ProtectOptions

@@ -1,7 +1,5 @@
 """Tests what `kage protect` finds out about the network of a new virtual address."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from ipaddress import ip_address
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests the order of the address, the restart and the result of `kage protect` for units' ways to listen."""
 
-from __future__ import annotations
-
 import sys
 import tomllib
 from types import SimpleNamespace

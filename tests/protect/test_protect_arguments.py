@@ -1,7 +1,5 @@
 """Tests how `kage protect` interprets its arguments, and the TOML that it renders from them."""
 
-from __future__ import annotations
-
 import random
 import tomllib
 

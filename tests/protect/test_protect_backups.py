@@ -1,7 +1,5 @@
 """The step with which `kage protect` turns the backup schedule on."""
 
-from __future__ import annotations
-
 import tomllib
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Tests how `kage protect` reacts to a cluster that is incomplete, rejects a change or is too slow."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from unittest.mock import Mock, patch
 

@@ -1,7 +1,5 @@
 """Tests which links to a `--data` directory a standby must have."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import AsyncMock
 

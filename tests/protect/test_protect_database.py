@@ -1,7 +1,5 @@
 """Tests which database servers `kage protect` moves, and what it leaves behind if such a move fails."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from unittest.mock import AsyncMock, Mock
 

@@ -1,7 +1,5 @@
 """Tests that the plans' estimate of the downtime follows the time that a scan of the files takes."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests the plan of `kage protect --export` and `--mirror-path` without agents."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Tests how `kage protect` offers and sets the key `follow`."""
 
-from __future__ import annotations
-
 import tomllib
 
 import msgspec

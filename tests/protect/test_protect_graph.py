@@ -1,7 +1,5 @@
 """Tests which units `kage protect` finds in systemd's graph, and how it orders them."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import pytest

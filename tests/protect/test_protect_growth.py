@@ -1,7 +1,5 @@
 """Tests the order in which `kage protect` adds a directory to protected units, without systemd."""
 
-from __future__ import annotations
-
 import tomllib
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Tests that `kage protect` leaves a database alone if the cluster runs it or a move would change it."""
 
-from __future__ import annotations
-
 import os
 from argparse import Namespace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests how a repeated `kage protect` changes the health check of a protected unit."""
 
-from __future__ import annotations
-
 import tomllib
 from types import SimpleNamespace
 

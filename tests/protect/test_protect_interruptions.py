@@ -1,7 +1,5 @@
 """Tests the refusals and rollbacks of an added directory and of `kage recover --abandon`, on real files."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from types import SimpleNamespace

@@ -1,8 +1,6 @@
 """Tests that `kage protect` refuses to replicate data that an unguarded job names."""
 
 # ruff: noqa: F811 (the fixture)
-from __future__ import annotations
-
 from agent.api.reports.run_record import RECORD_VARIABLE
 from agent.api.requests.hosts import UnguardedJob
 from tests.protect.test_protect_procedure import MIRRORED, site  # noqa: F401

@@ -1,8 +1,6 @@
 """Tests that `kage protect` refuses an application whose data would stay behind."""
 
 # ruff: noqa: F811 (the fixture)
-from __future__ import annotations
-
 from unittest.mock import AsyncMock
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the `link` resource that `kage protect` adds, and `kage doctor` recommends, with two comm paths."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

@@ -1,7 +1,5 @@
 """Fails or kills the move of an application at every operation, on real files and a simulated systemd."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import struct

@@ -1,7 +1,5 @@
 """Tests that the move of a database's files loses nothing, wherever it is interrupted."""
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

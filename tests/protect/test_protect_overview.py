@@ -1,7 +1,5 @@
 """Tests the short and the full form of the plan of `kage protect`, and the question that follows it."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests what the plan of `kage protect` finds: other writers, a lack of room, owners and votes."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests which settings `kage protect` gives the standbys, and what it says about them before the question."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import tomllib

@@ -1,7 +1,5 @@
 """Tests the refusals, the commit and the rollback of `kage protect`, with scripted agents and real files."""
 
-from __future__ import annotations
-
 import json
 import os
 import tomllib

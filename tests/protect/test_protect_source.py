@@ -1,7 +1,5 @@
 """Tests that `kage protect` shows each node's data, and does not replace much data with little."""
 
-from __future__ import annotations
-
 import os
 import time
 from unittest.mock import Mock

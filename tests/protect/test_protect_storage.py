@@ -1,7 +1,5 @@
 """Tests that `kage protect --mirror` creates no mirror unless the disks of all nodes may be erased."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from contextlib import nullcontext

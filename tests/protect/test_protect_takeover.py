@@ -1,7 +1,5 @@
 """Tests the notes of `kage protect` about a takeover, and the verdict of its switchover test."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests that a standby counts as untested until it has served, and that only an operator's choice moves."""
 
-from __future__ import annotations
-
 import io
 import json
 from argparse import Namespace

@@ -1,7 +1,5 @@
 """Tests for the estimate of a full resync."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

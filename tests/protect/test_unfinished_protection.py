@@ -1,7 +1,5 @@
 """Tests the status during and after an unfinished `kage protect`, and the ways back from it."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

@@ -1,7 +1,5 @@
 """Tests that `kage aws setup` does not give a new cluster the arbiter or the policy of another cluster."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from ipaddress import ip_address

@@ -1,7 +1,5 @@
 """Tests of `kage aws setup` against the fake AWS server."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

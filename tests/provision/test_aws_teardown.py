@@ -1,7 +1,5 @@
 """Tests that `kage aws teardown` undoes `kage aws setup` with all its options, and nothing else."""
 
-from __future__ import annotations
-
 import json
 from itertools import count
 from typing import Any

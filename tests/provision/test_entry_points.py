@@ -1,7 +1,5 @@
 """Tests how `--elastic-ip`, `--dns-name` and `--target-group` are verified, against the fake AWS server."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for `kage init` and its invitation. No agent is started."""
 
-from __future__ import annotations
-
 import socket
 import stat
 import sys

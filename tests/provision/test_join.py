@@ -2,8 +2,6 @@
 invited host.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests for the steps that install and enable the systemd units. `systemctl` is never run."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 from pathlib import Path
 

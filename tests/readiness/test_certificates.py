@@ -1,7 +1,5 @@
 """Tests the warning about the expiry of the certificates of the console and of applications."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta

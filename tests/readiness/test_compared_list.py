@@ -1,8 +1,6 @@
 """Tests that the check, `follow` and the copies take their files from one list, at any size."""
 
 # ruff: noqa: F811 (the fixtures)
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests the guards of a copy of a configuration file. `tests/systemd` tests copies between two hosts."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

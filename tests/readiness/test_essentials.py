@@ -1,7 +1,5 @@
 """Tests the check for what would make a start fail, and for differing code and accounts."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import re

@@ -1,7 +1,5 @@
 """Tests the effects of a known hazard, using two real in-process agents."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests what the agent learns from a running unit, and that a standby needs no more than that."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests that a limit never hides a problem, and that an ordinary server reaches none."""
 
-from __future__ import annotations
-
 import re
 from unittest.mock import AsyncMock
 

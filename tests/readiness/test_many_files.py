@@ -1,7 +1,5 @@
 """Tests the comparison of many files: the digests, the caches, and the count before a downtime."""
 
-from __future__ import annotations
-
 import os
 import random
 from dataclasses import replace

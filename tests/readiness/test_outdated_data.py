@@ -1,7 +1,5 @@
 """Tests the condition for packaged files in the data, with the real dpkg and rpm on private databases."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Tests the list that `kage ready --list` prints."""
 
-from __future__ import annotations
-
 import json
 from argparse import Namespace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests which processes of a unit are examined."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Tests, on a virtual cluster, that readiness stays current and that every move goes where its plan said."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests the readiness check, which compares a standby with the owner, using two real in-process agents."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager

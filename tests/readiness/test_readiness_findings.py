@@ -1,7 +1,5 @@
 """Tests that findings have the effects of their rows in the table of checks."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

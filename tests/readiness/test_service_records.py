@@ -1,7 +1,5 @@
 """Tests the record of when a node served clients, and of its failed trials, with running agents."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests the periodic proof that a voter can store a vote."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import threading

@@ -1,7 +1,5 @@
 """Tests the comparison of all of /etc, and the rules for what an observed application uses."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock

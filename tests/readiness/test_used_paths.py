@@ -3,8 +3,6 @@
 Both sides run in this process. Each RPC exchanges the standby's directory tree for the owner's.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -1,7 +1,5 @@
 """Edits of the configuration file of a test agent."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 WEB = """

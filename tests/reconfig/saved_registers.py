@@ -1,7 +1,5 @@
 """A helper that writes ownership registers to the state database, as a previous run of the agent would."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

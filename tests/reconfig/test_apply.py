@@ -1,7 +1,5 @@
 """Tests cluster-wide apply, which activates a configuration on all nodes or on none, and drift detection."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

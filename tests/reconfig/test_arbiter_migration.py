@@ -1,7 +1,5 @@
 """Tests that an arbiter migration edits the configuration in a worker thread."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import replace
 from types import SimpleNamespace

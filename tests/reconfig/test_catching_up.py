@@ -1,7 +1,5 @@
 """Tests that a returning node activates the changes that it missed, without overwriting local edits."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from agent.core.enums import PeerStanding

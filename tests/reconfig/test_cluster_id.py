@@ -1,7 +1,5 @@
 """Tests with real agents that `cluster.id` separates clusters, and never separates the nodes of one."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Tests of configuration changes that conflict with another version, with real agents in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Tests that a pending restart is deferred if it would disrupt a service that started after the apply."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Each edit must either leave the service running or be rejected before any resource is started or stopped.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that a fencing secret that other users can read is rejected, but never stops a running service."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

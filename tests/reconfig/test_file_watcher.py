@@ -1,7 +1,5 @@
 """Tests that the file watcher detects each way in which editors and tools write a file."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import threading

@@ -1,7 +1,5 @@
 """Tests `kage quorum force` and the return of removed hosts, with real agents in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Tests that the configuration history is persisted, and is never overwritten before it has been loaded."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a configuration is rejected if it would fail, move or stop a healthy service."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of what the review of a configuration change says about its clients."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

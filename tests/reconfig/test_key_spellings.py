@@ -1,7 +1,5 @@
 """Tests that a change may respell any key, but may introduce a new key only if every node can read it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests with real agents that a node which missed a change and boots alone starts no superseded resource."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

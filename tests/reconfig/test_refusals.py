@@ -1,7 +1,5 @@
 """Tests that the code of a kit's finding reaches a change's coordinator."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from agent.reconfig.progress import reasons_in

@@ -1,7 +1,5 @@
 """Tests that a reload on one node either activates the changed configuration or rejects it with reasons."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

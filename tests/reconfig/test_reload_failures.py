@@ -1,7 +1,5 @@
 """Unexpected failures during a reload never leave a running agent with a half-applied configuration."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Tests that no configuration change separates a service from its data without an override."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of single configuration changes, with the real agents and the real `kage` in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

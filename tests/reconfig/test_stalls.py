@@ -1,7 +1,5 @@
 """Tests that a stalled disk delays a configuration change and never strands it, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import Future

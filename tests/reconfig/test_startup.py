@@ -4,8 +4,6 @@ The agent starts with the last accepted configuration. A file that was edited wh
 to pass the same checks as a reload.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

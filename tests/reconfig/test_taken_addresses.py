@@ -1,7 +1,5 @@
 """Tests on a virtual cluster that every kind of configuration change refuses an address that is in use."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import io

@@ -1,7 +1,5 @@
 """Tests with whole agents that a peer of an unsupported release blocks changes, but not the service."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

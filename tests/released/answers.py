@@ -2,8 +2,6 @@
 output.
 """
 
-from __future__ import annotations
-
 import io
 import json
 from collections.abc import Iterator

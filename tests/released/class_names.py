@@ -1,7 +1,5 @@
 """Maps a renamed class to the name under which the releases recorded it."""
 
-from __future__ import annotations
-
 # The recorded name by current name. Add an entry when you rename a class that occurs in a recording.
 RECORDED_NAMES = {
     "AddressChecked": "Addressed",

@@ -3,8 +3,6 @@
 Each name that users may rely on is a key. A name that can be required or omitted has an `optional` entry.
 """
 
-from __future__ import annotations
-
 import argparse
 import inspect
 import re

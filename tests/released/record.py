@@ -8,8 +8,6 @@ The recorders follow the current code, which test_recorders.py enforces. Record 
 changes again. A recorder may fail with an older commit, whose existing recordings remain valid.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

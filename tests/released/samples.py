@@ -1,7 +1,5 @@
 """Generates sample values of any type with every field set, so that a recording covers the whole type."""
 
-from __future__ import annotations
-
 import re
 import types
 from collections.abc import Iterator, Mapping, Sequence

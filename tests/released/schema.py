@@ -1,7 +1,5 @@
 """Describes a serialized type by its encoded field names and values, without any Python name."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec import inspect

@@ -2,8 +2,6 @@
 code.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from enum import Enum

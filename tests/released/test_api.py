@@ -1,7 +1,5 @@
 """Tests that the agent and `kage` each work with their counterpart of the previous release."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -2,8 +2,6 @@
 backups.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Tests of the previous release's external interface, and of every release's files and message ids."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

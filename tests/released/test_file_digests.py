@@ -1,7 +1,5 @@
 """Tests that the digests of files, which agents store and exchange, are those of the previous release."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -3,8 +3,6 @@
 The tests compare encoded forms, so renaming a class passes and renaming a serialized field fails.
 """
 
-from __future__ import annotations
-
 import json
 import zlib
 from typing import Any

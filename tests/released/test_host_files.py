@@ -1,7 +1,5 @@
 """Tests that an upgraded agent reads the block records and start guards that a release left on its host."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from unittest import mock

@@ -1,7 +1,5 @@
 """Tests that digests and derived names equal those of the releases, even if Python classes are renamed."""
 
-from __future__ import annotations
-
 from dataclasses import fields, replace
 from typing import Any
 

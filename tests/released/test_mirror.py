@@ -1,7 +1,5 @@
 """Tests of a mirror beside the previous release, and beside older disk servers that still run."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

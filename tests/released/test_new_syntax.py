@@ -1,7 +1,5 @@
 """Tests that the syntax of cluster.toml that the last release cannot read is registered as an addition."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

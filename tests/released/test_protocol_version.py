@@ -2,8 +2,6 @@
 `agent.core.protocol_version`.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import MISSING, fields, is_dataclass
 from enum import Enum

@@ -1,7 +1,5 @@
 """Tests that every name of the public Python API keeps the signature that it had in the previous release."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from importlib import import_module

@@ -1,7 +1,5 @@
 """Tests that the current code can be recorded, so that the recorders work when it is released."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a recorded schema reveals incompatible changes."""
 
-from __future__ import annotations
-
 import msgspec
 
 from tests.released.offered import breaking_changes

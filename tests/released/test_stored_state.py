@@ -1,7 +1,5 @@
 """Tests that the state that a release stored on disk and in AWS loads completely and keeps its meaning."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Compares the parsers of values with those of the previous release, which runs in a child process."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that the current code decrypts and decodes the previous release's heartbeats and peer messages."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

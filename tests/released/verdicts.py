@@ -3,8 +3,6 @@
 As a script, it reads a JSON list of those from stdin, and prints the list of the results.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import sys
@@ -26,7 +24,7 @@ def judge(case: str | list[str]) -> str | None:
     try:
         with redirect_stderr(io.StringIO()):
             return _read_configuration(case) if isinstance(case, str) else _read_command(case)
-    except (ConfigError, SystemExit):
+    except ConfigError, SystemExit:
         return None
 
 

@@ -1,7 +1,5 @@
 """Print the names of the parts that do not run whole on a day. CI skips the steps of those names."""
 
-from __future__ import annotations
-
 import argparse
 from datetime import date
 from pathlib import Path

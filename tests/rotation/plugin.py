@@ -1,7 +1,5 @@
 """A pytest plugin that deselects the tests whose turn it is not on the day of `--rotation`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 from datetime import date

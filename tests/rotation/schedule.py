@@ -7,8 +7,6 @@ Invariants:
 - A test or a part that is listed in `RERUN_FILE` runs every day.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

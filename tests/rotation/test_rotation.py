@@ -1,7 +1,5 @@
 """Tests that the rotation of CI delays the expensive tests by at most two days, and loses none."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that every node lists all pending approval requests, and that each request is answered only once."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

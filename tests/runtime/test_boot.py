@@ -1,7 +1,5 @@
 """Tests of the detection of the end of the host's boot."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock, Mock
 

@@ -1,7 +1,5 @@
 """Tests the core's external requests (arbiter, fencing, isolation check), each of which yields one event."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests of real agents in virtual time on comm paths that drop large packets or TCP."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

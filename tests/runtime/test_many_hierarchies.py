@@ -1,7 +1,5 @@
 """Tests of real agents with more hierarchies than they campaign for at once, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the replication of notices between up to three nodes, over real comm paths on loopback addresses."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator

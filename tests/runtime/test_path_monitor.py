@@ -1,7 +1,5 @@
 """Tests of real comm paths that drop large packets or TCP, in a network namespace with an MTU of 9001."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from types import SimpleNamespace

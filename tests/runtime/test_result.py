@@ -1,7 +1,5 @@
 """Tests that typed results keep their message id and values, and use the wire format of released agents."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests the agent's self-fence timers (guardian and watchdog), and its record of unattended hierarchies."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of running agents whose application fails on every node, or is configured for notification only."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.core.enums import Phase, ResourceState

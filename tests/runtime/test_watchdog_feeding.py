@@ -3,8 +3,6 @@
 The tests run in virtual time, with a model of the kernel's watchdog device.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor, Future

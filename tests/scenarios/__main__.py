@@ -3,8 +3,6 @@
 `python -m tests.scenarios [FILE ...]` rewrites the named files, or all of them if none is named.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

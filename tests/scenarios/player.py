@@ -9,8 +9,6 @@ By default, a transcript starts with two nodes and an arbiter, and the hierarchy
 SETTING=VALUE ...` as the first command selects another cluster. With `cold=yes`, no agent is running yet.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from agent.core.enums import Action, Quorum, Switchback

@@ -1,7 +1,5 @@
 """Raw HTTP requests to the API socket."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import socket

@@ -1,7 +1,5 @@
 """Hypothesis strategies that generate valid and invalid requests from the API's OpenAPI document."""
 
-from __future__ import annotations
-
 import json
 from typing import Any, NamedTuple
 from urllib.parse import quote, urlencode

@@ -1,7 +1,5 @@
 """Tests with real agents that every way of asking about a service gives the same answer."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

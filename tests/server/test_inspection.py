@@ -1,7 +1,5 @@
 """Tests of the record of each resource's activity, and of reading it from another node."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that a node with a different cluster key is reported as a key mismatch, not just as unreachable."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

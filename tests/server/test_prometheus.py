@@ -1,7 +1,5 @@
 """Tests for the Prometheus metrics: their format, their values and their documentation."""
 
-from __future__ import annotations
-
 import http.client
 import re
 import socket

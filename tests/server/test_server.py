@@ -1,7 +1,5 @@
 """Tests for the agent's HTTP server on its Unix socket: routes, input validation, errors and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """Tests for the replication and storage of console sign-outs."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import time

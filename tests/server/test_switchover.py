@@ -1,7 +1,5 @@
 """Tests the requests for a switchover to the best ready standby, and for sequences."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.api.client import AgentClient

@@ -1,7 +1,5 @@
 """Tests of the replication of connection lists and of the tickle schedule, with a fake kernel and clock."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Collection, Iterable

@@ -1,7 +1,5 @@
 """Tests that drill reports for a peer are compressed outside the event loop."""
 
-from __future__ import annotations
-
 import threading
 import zlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that every node can list all drill reports, and that the oldest reports are pruned."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of the replication of forwarded connections, with a fake network and clock."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

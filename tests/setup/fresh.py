@@ -5,8 +5,6 @@ namespaces, so they all stop when this program exits for any reason. Packages co
 the host: its pip settings and certificates are copied, and its pip and proxy variables are passed on.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

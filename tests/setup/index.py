@@ -1,7 +1,5 @@
 """A Python package index on the loopback interface that serves dummy wheels and records the downloads."""
 
-from __future__ import annotations
-
 import hashlib
 import threading
 import zipfile

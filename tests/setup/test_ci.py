@@ -1,7 +1,5 @@
 """Tests that the CI script runs every step even after a failure, and ends with a summary of the durations."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

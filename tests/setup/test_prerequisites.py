@@ -3,8 +3,6 @@
 Each host is a directory of stand-in programs, which is the setup script's whole PATH.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -3,8 +3,6 @@
 The script runs in small checkouts that depend on dummy packages from a local index.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Lasting faults of simulated applications, which no restart cures, such as a remote database outage."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.core.effects import StartAction

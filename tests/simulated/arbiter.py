@@ -1,7 +1,5 @@
 """A simulated arbiter: an external compare-and-swap store behind a network that loses and delays requests."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import replace
 from random import Random

@@ -3,8 +3,6 @@
 Each store performs one write at a time. If several writes are waiting, only the newest is performed.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.core.effects import Persist

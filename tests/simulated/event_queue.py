@@ -3,8 +3,6 @@
 Events with the same due time run in the order in which they were scheduled, so every run is reproducible.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

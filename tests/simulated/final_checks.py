@@ -7,8 +7,6 @@ Invariants:
 - (b) Every operator command was answered in time, unless its agent has exited.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.core.admin import routing

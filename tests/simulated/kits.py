@@ -2,8 +2,6 @@
 chooses.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.core.effects import ControlKit, StartAction

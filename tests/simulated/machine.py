@@ -5,8 +5,6 @@ restore until a remove succeeds or the host loses power. It is `working` only fr
 the next failure or action that disturbs it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final

@@ -1,7 +1,5 @@
 """The hosts of a simulated cluster: delivery of events to them, and queries of what runs where."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -7,8 +7,6 @@ A replica that returns is resynced, attached as a leg, and then added to the in-
 verifies that no node starts on a replica that lacks an acknowledged write.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.core.authority.contract import AuthorityStatus

@@ -8,8 +8,6 @@ It follows the rules of `agent.comm`:
 - Every heartbeat that the receiver may echo is reported to its core.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 from typing import TYPE_CHECKING, Final

@@ -10,8 +10,6 @@ Invariants:
 - (c) No node runs in a busy loop: the number of steps per `dead_after` is bounded.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import TYPE_CHECKING, NoReturn
 

@@ -19,8 +19,6 @@ Without quorum, (2) holds. (2b) holds if running nodes can always reach each oth
 hierarchy simultaneously, which this mode resolves only afterwards.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING, NoReturn
 

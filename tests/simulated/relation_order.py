@@ -1,7 +1,5 @@
 """The checker of the invariants (w1) and (w2) of tests/simulation/relations.py."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.core.effects import Effect

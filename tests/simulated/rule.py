@@ -1,7 +1,5 @@
 """The base class of invariant checkers, which observe a simulation without influencing it."""
 
-from __future__ import annotations
-
 from typing import NoReturn
 
 from agent.core.effects import Effect

@@ -1,7 +1,5 @@
 """Scripted outcomes for a simulation: results of kit actions and fencing, and the downtime after a reset."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 from random import Random

@@ -9,8 +9,6 @@ expires before the deadline. The agent sends a last keepalive just before the sh
 fit. The watchdog does not count while the host is suspended.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.core.events import SelfFenceTimersReady

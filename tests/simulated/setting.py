@@ -1,7 +1,5 @@
 """The parameters of the environment in which a simulated cluster runs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

@@ -7,8 +7,6 @@ Invariants:
   second instance.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agent.core.effects import CheckGate, StartAction

@@ -3,8 +3,6 @@
 Example: `python -m tests.simulation --seeds 2000`
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import os

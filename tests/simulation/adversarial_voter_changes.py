@@ -6,8 +6,6 @@ voter, and then stops its resources slowly. A node loses its disk while only som
 returns with either the old or the new configuration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 

@@ -5,8 +5,6 @@ other tests still run the interpreted core. The first seeds run both interpreted
 results must be identical.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

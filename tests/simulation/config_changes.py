@@ -5,8 +5,6 @@ The product's rules decide whether a change may start (`check_base`) and which h
 simulated with the real services, in tests/simulation/services/configuration_changes.py.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from agent.core.enums import PeerStanding

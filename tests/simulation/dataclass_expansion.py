@@ -5,8 +5,6 @@ take a third of a simulation's time. The generated classes are not frozen. This 
 the interpreted core show that no code modifies a frozen instance.
 """
 
-from __future__ import annotations
-
 import ast
 
 SUPPORTED_OPTIONS = {"frozen", "kw_only", "eq"}  # A dataclass with any other option is left unchanged.

@@ -9,8 +9,6 @@ The deviations are:
 - A link between the nodes (in one or both directions) or to the arbiter is cut or restored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 

@@ -6,8 +6,6 @@ it. The scenario ends when the candidate owns the hierarchy or starts to restore
 checkers run throughout.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple

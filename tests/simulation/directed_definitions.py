@@ -1,7 +1,5 @@
 """Directed scenarios in which a node misses a change to a hierarchy's resources. See `directed`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from agent.core.ids import Tag

@@ -1,7 +1,5 @@
 """Directed scenarios for the handshake between stopping voters and the owner (`policy.planned.departure`)."""
 
-from __future__ import annotations
-
 from agent.core.ids import NodeId
 from tests.simulated.violation import ViolationError
 from tests.simulation.directed import (

@@ -1,7 +1,5 @@
 """Directed scenarios for `agent.core.authority.forced_quorum` and `agent.core.policy.planned.removal`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from agent.core.events import Event, RemovalReported, Tick

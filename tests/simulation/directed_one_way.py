@@ -1,7 +1,5 @@
 """Directed scenarios in which a node can send but not receive."""
 
-from __future__ import annotations
-
 from agent.core.ids import NodeId
 from agent.core.model import Cluster
 from tests.simulated.violation import ViolationError

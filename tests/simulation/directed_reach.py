@@ -1,7 +1,5 @@
 """Directed scenarios for `policy.moves.reachability`, in which a premature handover must not happen."""
 
-from __future__ import annotations
-
 from agent.core.events import ReachFound
 from agent.core.ids import NodeId
 from agent.core.messages import ReachabilityReport

@@ -1,7 +1,5 @@
 """Directed scenarios in which only the guardian or the watchdog prevents a split brain. See `directed`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from agent.core.enums import Action

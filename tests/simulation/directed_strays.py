@@ -1,7 +1,5 @@
 """Directed scenarios in which resources are started on a standby by hand. See `directed`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from agent.core.enums import Action

@@ -3,8 +3,6 @@
 Hosts are replaced one at a time, as an operator would do it, and the old hosts are later powered on again.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from agent.core.enums import Action, OnAuthorityLost, PeerStanding

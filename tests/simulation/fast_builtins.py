@@ -3,16 +3,11 @@
 `rewrite_for_mypyc` substitutes them in the compiled copy of the core and the simulator.
 """
 
-from __future__ import annotations
-
 import dataclasses
-from typing import Any, TypeVar
-
-_Number = TypeVar("_Number", bound=int)
-_Data = TypeVar("_Data")
+from typing import Any
 
 
-def quick_min(numbers: list[_Number], default: _Number | None = None) -> _Number:
+def quick_min[Number: int](numbers: list[Number], default: Number | None = None) -> Number:
     """Return the smallest number, or `default` for an empty list, like `min`."""
     found = default if not numbers and default is not None else numbers[0]
     for number in numbers:
@@ -20,7 +15,7 @@ def quick_min(numbers: list[_Number], default: _Number | None = None) -> _Number
     return found
 
 
-def quick_max(numbers: list[_Number], default: _Number | None = None) -> _Number:
+def quick_max[Number: int](numbers: list[Number], default: Number | None = None) -> Number:
     """Return the largest number, or `default` for an empty list, like `max`."""
     found = default if not numbers and default is not None else numbers[0]
     for number in numbers:
@@ -28,14 +23,14 @@ def quick_max(numbers: list[_Number], default: _Number | None = None) -> _Number
     return found
 
 
-def quick_replace(original: _Data, changes: dict[str, object]) -> _Data:
+def quick_replace[Data](original: Data, changes: dict[str, object]) -> Data:
     """Return a copy with changed fields, like `dataclasses.replace`.
 
     The fast path uses the `__copy__` method that `expand_dataclasses` generates for most frozen dataclasses.
     """
     source: Any = original
     if (make_copy := getattr(source, "__copy__", None)) is None:
-        copy: _Data = dataclasses.replace(source, **changes)
+        copy: Data = dataclasses.replace(source, **changes)
         return copy
     copy = make_copy()
     for name, value in changes.items():

@@ -4,8 +4,6 @@ The whole schedule is generated before the run, so that a failing one can be shr
 fault that does not apply when it is due, such as killing an agent that is not running, has no effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from random import Random

@@ -1,7 +1,5 @@
 """Helpers for tests that start from a healthy, randomly generated cluster."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from tests.simulated.world import World

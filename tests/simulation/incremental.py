@@ -4,8 +4,6 @@ Each cluster has four hierarchies, two of which may be related. Most clusters be
 batch their events, receive reports late, and campaign for only some of the hierarchies at once.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 from unittest.mock import patch

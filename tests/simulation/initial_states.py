@@ -1,7 +1,5 @@
 """The initial states from which the exhaustive search of the two-node cluster starts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from agent.core.ids import NodeId

@@ -4,8 +4,6 @@ For each mutant, `python -m tests.simulation.mutants [--seeds 400] [name ...]` p
 the first seed that detects it, and the violated invariant. The exit status is 1 if a mutant survives.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -3,8 +3,6 @@
 Each mutant is a function that returns the `(object, attribute, replacement)` patches that introduce its bug.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Mutants that disable the protections against starting resources of a superseded configuration."""
 
-from __future__ import annotations
-
 from agent.core.authority.quorum import QuorumBased
 from agent.core.policy.ownership import definitions
 from tests.simulation.mutations import Patch, mutant

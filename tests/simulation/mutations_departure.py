@@ -1,7 +1,5 @@
 """Mutants of the handshake between stopping voters and the owner (`policy.planned.departure`)."""
 
-from __future__ import annotations
-
 from agent.core.policy.planned import departure
 from agent.core.resources.machine import HierarchyMachine
 from tests.simulation.mutations import Patch, mutant

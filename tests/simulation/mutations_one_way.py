@@ -1,7 +1,5 @@
 """Mutants of the rule that suspends a voter's grant to a node that can send but not receive."""
 
-from __future__ import annotations
-
 from agent.core.authority.election import Election
 from agent.core.authority.voter import Voter
 from tests.simulation.mutations import Patch, mutant

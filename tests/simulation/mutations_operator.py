@@ -2,8 +2,6 @@
 disks.
 """
 
-from __future__ import annotations
-
 from agent.core import identity_conflicts, initial_state
 from agent.core.policy.planned import maintenance_renewal
 from tests.simulation.mutations import Patch, mutant

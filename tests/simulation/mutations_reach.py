@@ -1,7 +1,5 @@
 """Mutants of the policy that hands a hierarchy over to a node that reaches more of its targets."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 

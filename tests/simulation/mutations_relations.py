@@ -1,7 +1,5 @@
 """Mutants that disable the relations between hierarchies. The seeds of `relations` detect them."""
 
-from __future__ import annotations
-
 from agent.core.policy import ordering
 from agent.core.policy.ownership import avoidance
 from agent.core.state import Goal

@@ -1,7 +1,5 @@
 """Mutants that shorten the startup wait of a rebooted owner where that is not safe."""
 
-from __future__ import annotations
-
 from agent.core.ids import NEVER
 from agent.core.policy.ownership import resumption
 from tests.simulation.mutations import Patch, mutant

@@ -1,7 +1,5 @@
 """Mutants that leave the guardian or the watchdog without a correct self-fence deadline."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from agent.core.context import NodeContext

@@ -1,7 +1,5 @@
 """Mutants that let the cluster prolong or worsen a fault that all nodes share."""
 
-from __future__ import annotations
-
 from agent.core.policy.failures import failover, shared_faults
 from agent.core.resources.machine import HierarchyMachine
 from tests.simulation.mutations import Patch, mutant

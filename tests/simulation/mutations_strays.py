@@ -1,7 +1,5 @@
 """Mutants that disable the protections against resources that were started on a standby by hand."""
 
-from __future__ import annotations
-
 from agent.core.policy import initial_probes, strays
 from agent.core.resources import standby_probes
 from tests.simulation.mutations import Patch, mutant

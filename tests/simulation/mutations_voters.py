@@ -1,7 +1,5 @@
 """Mutants of the membership change protocol, which adds, removes and replaces voters."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 

@@ -3,8 +3,6 @@
 They apply only to the compiled copy, so that the core itself can stay idiomatic.
 """
 
-from __future__ import annotations
-
 import ast
 
 IMPORTS = """
@@ -37,9 +35,7 @@ def _mark_final(statement: ast.stmt) -> ast.stmt:
     Constants that end in `_MS` are skipped, because `options.scaled` changes them at run time.
     """
     match statement:
-        case ast.Assign([ast.Name(name) as target], value) if (
-            name.isupper() and not name.endswith("_MS") and "TypeVar" not in ast.unparse(value)
-        ):
+        case ast.Assign([ast.Name(name) as target], value) if name.isupper() and not name.endswith("_MS"):
             return ast.AnnAssign(target, ast.Name("Final"), value, simple=1)
         case _:
             return statement

@@ -1,7 +1,5 @@
 """Generation of a random cluster from a seed: its topology, timeouts, clocks and latencies."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace

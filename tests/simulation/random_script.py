@@ -1,7 +1,5 @@
 """Random outcomes for kit actions, fencing and host resets."""
 
-from __future__ import annotations
-
 from random import Random
 
 from agent.core.effects import StartAction

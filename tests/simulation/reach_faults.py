@@ -10,8 +10,6 @@ Invariants, for an owner that hands a hierarchy over to a node that reaches more
 - (s) The owner has made no such handover within `failure_timeout`, unless its failures were cleared.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 from random import Random
 from typing import NamedTuple

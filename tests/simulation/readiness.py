@@ -7,8 +7,6 @@ Invariants, for the loss of an owner without other faults:
 The usual checks then show that flapping readiness affects neither safety nor liveness under random faults.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import count
 from random import Random

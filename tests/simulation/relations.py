@@ -8,8 +8,6 @@ Invariants:
 The usual liveness checks show that the relations keep nothing down whose prerequisites are in service.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

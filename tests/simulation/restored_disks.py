@@ -4,8 +4,6 @@ A restored replica counts as stale, so the usual checks show that no node starts
 regains its redundancy. The simulated kits refuse no start, which leaves that decision to the core.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import count
 from random import Random

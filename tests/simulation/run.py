@@ -5,8 +5,6 @@ become healthy within a bounded time. These violations are labelled (5). A faili
 the faults that it needs and written to a scenario file, which `replay` runs again.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

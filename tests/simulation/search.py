@@ -5,8 +5,6 @@ It explores every order and combination of up to a given number of deviations fr
 reached with more deviations remaining. Run it with `python -m tests.simulation.search`.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import sys

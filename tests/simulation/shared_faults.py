@@ -10,8 +10,6 @@ Invariants:
 - (f3) The address of such an application is out of service only for the moment of a move.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from agent.core.enums import Quorum, Switchback

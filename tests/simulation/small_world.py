@@ -15,8 +15,6 @@ Invariants, checked after each step:
 - A node restores the resource only while it has authority and the resource runs on no other host.
 """
 
-from __future__ import annotations
-
 import io
 import pickle
 from dataclasses import dataclass, field, replace

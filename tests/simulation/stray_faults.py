@@ -10,8 +10,6 @@ Invariants:
 - (s3) After maintenance, no stray remains of a resource that was stopped on the owner.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random

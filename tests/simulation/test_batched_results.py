@@ -1,7 +1,5 @@
 """Tests that the invariants hold when a node batches action results and decides only after the last one."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of how quickly a register change is committed when the arbiter is the only other reachable voter."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.core.policy.replicas import in_sync_set

@@ -1,7 +1,5 @@
 """Tests of commands and releases that take effect late, after the situation has changed."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.core.effects import Kind

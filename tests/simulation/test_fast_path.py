@@ -4,8 +4,6 @@
 has no caches and therefore always takes the full path.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

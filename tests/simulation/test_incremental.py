@@ -1,7 +1,5 @@
 """Tests that incremental reconciliation equals a full one, and that the comparison finds a missed change."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.core.incremental.deadlines import Deadlines

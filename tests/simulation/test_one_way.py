@@ -1,7 +1,5 @@
 """Tests that the majority takes over from a node that can send but not receive, while the fault lasts."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

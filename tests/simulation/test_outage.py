@@ -5,8 +5,6 @@ The real cores run in virtual time. A kit reports UNKNOWN if its API or IMDS doe
 is unavailable, or both.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from agent.core.enums import Action

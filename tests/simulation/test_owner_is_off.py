@@ -1,7 +1,5 @@
 """Tests that an `--owner-is-off` confirmation does not apply to a term that the host wins afterwards."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

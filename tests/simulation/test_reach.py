@@ -1,7 +1,5 @@
 """Tests that reachability handovers are justified and rate-limited in simulations with random faults."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

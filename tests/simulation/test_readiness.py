@@ -1,7 +1,5 @@
 """Tests of random clusters whose readiness flaps."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation import mutants, readiness

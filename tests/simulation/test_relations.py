@@ -1,7 +1,5 @@
 """Tests of random clusters whose hierarchies wait for and avoid each other."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation import relations

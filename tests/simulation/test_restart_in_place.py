@@ -1,7 +1,5 @@
 """Tests of restarting a hierarchy in place on its owner, with and without faults during the restart."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

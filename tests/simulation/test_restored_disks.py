@@ -1,7 +1,5 @@
 """Tests of random clusters whose disks go back in time."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation import mutants, restored_disks

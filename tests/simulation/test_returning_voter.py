@@ -1,7 +1,5 @@
 """Tests that a voter which was away during a switchover grants a lease to the new owner when it returns."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

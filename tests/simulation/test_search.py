@@ -1,7 +1,5 @@
 """Runs of the bounded model checker, at depths that are cheap enough for the regular test suite."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation import mutants

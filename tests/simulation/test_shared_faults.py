@@ -1,7 +1,5 @@
 """Tests of random clusters whose application fails on some or all nodes."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation import faults, mutants, options, run, shared_faults

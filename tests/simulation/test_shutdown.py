@@ -1,7 +1,5 @@
 """Tests of clean host shutdowns in simulations with random faults."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -4,8 +4,6 @@
 `tests.simulated` define the invariants.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -4,8 +4,6 @@ A kit's check is one API call (see `tests/aws_faults/test_steady_state.py`), and
 AWS resource therefore costs the whole cluster two calls per minute, regardless of the number of nodes.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests of random clusters in which an operator starts resources behind the cluster's back."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.stray_faults import StrayScenario

@@ -3,8 +3,6 @@
 Such a hierarchy needs no lease until the next agent on that node has obtained one.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of membership changes: replacing hosts, and adding or removing nodes and arbiters, under faults."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ In this mode, two running nodes that cannot reach each other both run a hierarch
 therefore checked only for schedules in which no running node is ever declared lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

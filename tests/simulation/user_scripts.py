@@ -1,7 +1,5 @@
 """Selection of the seeds and resources that use the scripts of `tests.simulated.user_checks`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from agent.core.model import Cluster, Resource

@@ -5,8 +5,6 @@ real agent, each node activates a change with a restart, once its core accepts t
 powered on again from time to time, with their old state.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from random import Random
 

@@ -1,7 +1,5 @@
 """Simulation of one seed in which membership changes are added to the usual random faults."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

@@ -1,7 +1,5 @@
 """Correlated faults: the hosts of an availability zone fail, and the arbiter and the kits are disturbed."""
 
-from __future__ import annotations
-
 from agent.core.authority import arbiter_vote
 from agent.core.ids import NodeId
 from tests.simulated.world import World

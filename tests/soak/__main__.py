@@ -1,7 +1,5 @@
 """Mix faults with administration on a real cluster, and check what its client, CLI and webhook observe."""
 
-from __future__ import annotations
-
 import argparse
 import math
 import random

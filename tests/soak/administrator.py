@@ -1,7 +1,5 @@
 """The context of one step, through which operations act on the cluster and record what it promises."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """Pure functions that find the violations of the product's promises in a history."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import astuple, dataclass
 from itertools import combinations

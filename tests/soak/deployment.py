@@ -1,7 +1,5 @@
 """Installs the application on the hosts, and protects it with the README's commands."""
 
-from __future__ import annotations
-
 import re
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -1,13 +1,11 @@
 """The record of a run, which is the only input of the checkers. Times are seconds since the run began."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import groupby
-from typing import Literal, TypeVar
+from typing import Literal
 
 
 @dataclass(frozen=True)
@@ -134,9 +132,6 @@ class Round(Event):
     is_planned: bool  # The step has no fault that may interrupt the service.
 
 
-E = TypeVar("E", bound=Event)
-
-
 class History:
     """A list of events, to which any thread may append."""
 
@@ -151,12 +146,12 @@ class History:
         """Return the start and the end of an event that happens now."""
         return (now := self.now()), now
 
-    def add(self, event: E) -> E:
+    def add[E: Event](self, event: E) -> E:
         """Record an event, and return it."""
         self._events.append(event)
         return event
 
-    def select(self, kind: type[E], start: float = 0.0, end: float = math.inf) -> list[E]:
+    def select[E: Event](self, kind: type[E], start: float = 0.0, end: float = math.inf) -> list[E]:
         """Return the events of one type that started in a period, in the order in which they ended."""
         return [event for event in self._events if isinstance(event, kind) and start <= event.start <= end]
 

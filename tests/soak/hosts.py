@@ -1,7 +1,5 @@
 """Two hosts with systemd in an unprepared mock account, as containers or as guests."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

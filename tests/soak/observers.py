@@ -1,7 +1,5 @@
 """The three views that users have of a cluster: a client, `kage status` and a webhook."""
 
-from __future__ import annotations
-
 import json
 import ssl
 import subprocess
@@ -56,7 +54,7 @@ class Client:
                 connection.sock.settimeout(self._timeout_s)
                 with connection.getresponse() as response:
                     return response.read().decode().split() if response.status == 200 else []
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return []
 
 
@@ -66,7 +64,7 @@ def read_status(hosts: Hosts, history: History, node: str) -> Status:
     try:
         report = json.loads(output)
         (service,), health = report["hierarchies"], report["health"]
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         return history.add(
             Status(start, history.now(), node, "no service", summary=output.partition("\n")[0])
         )

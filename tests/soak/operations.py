@@ -1,7 +1,5 @@
 """The operations of a schedule. Each acts on one node, and has its function's name with hyphens."""
 
-from __future__ import annotations
-
 import math
 import re
 import time

@@ -1,7 +1,5 @@
 """Controls the hosts' power, and boots a host that has rebooted or reset itself."""
 
-from __future__ import annotations
-
 import threading
 
 from tests.machines.reference import NODES

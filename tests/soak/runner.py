@@ -1,7 +1,5 @@
 """Runs a schedule against a new cluster, and checks the history after each step."""
 
-from __future__ import annotations
-
 import ctypes
 import math
 import re

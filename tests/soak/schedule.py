@@ -1,7 +1,5 @@
 """Generates, prints and parses schedules, such as `reboot@standby,partition+switchover+cut-power:2.5`."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Tests each checker on a correct synthetic history, and on a variant that violates it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

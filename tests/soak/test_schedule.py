@@ -1,7 +1,5 @@
 """Tests the schedules, and runs a short one in containers."""
 
-from __future__ import annotations
-
 from itertools import groupby, islice
 from pathlib import Path
 

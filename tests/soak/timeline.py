@@ -1,7 +1,5 @@
 """Renders a history as text, with one line for each action and for each change of an observation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 

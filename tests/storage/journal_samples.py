@@ -1,7 +1,5 @@
 """Sample values for the journal tests."""
 
-from __future__ import annotations
-
 from agent.core.enums import (
     Switchback,
 )

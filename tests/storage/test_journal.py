@@ -1,7 +1,5 @@
 """Tests that the journal is bounded, private and non-blocking, and that a replay reproduces the decisions."""
 
-from __future__ import annotations
-
 import os
 import resource
 import signal

@@ -1,7 +1,5 @@
 """Tests that journal records round-trip, that invalid lines are rejected, and that checksums are stable."""
 
-from __future__ import annotations
-
 import json
 import runpy
 from dataclasses import replace

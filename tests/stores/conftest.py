@@ -1,7 +1,5 @@
 """A disk whose reads a test can delay or fail."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Iterator

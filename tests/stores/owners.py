@@ -1,7 +1,5 @@
 """The product's reader of each store, with a valid file for it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path

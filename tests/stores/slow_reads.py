@@ -1,7 +1,5 @@
 """Delays the reads of stored documents in a virtual cluster."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Tests what whole agents do while their stores are slow or unusable."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Tests the reader of stored documents, and the merging of records that arrive during a read."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

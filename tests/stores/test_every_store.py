@@ -1,7 +1,5 @@
 """Gives the reader of every store a missing, a damaged, an unreadable and a slow file."""
 
-from __future__ import annotations
-
 import errno
 import re
 from concurrent.futures import ThreadPoolExecutor

@@ -10,8 +10,6 @@ Invariants:
   that the product builds for a kit's command is left as it is, because it is under test.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import socket

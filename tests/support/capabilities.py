@@ -7,8 +7,6 @@ Being root proves little, because root in a container cannot mount or create nam
 attempts the operation in a child process. It runs on first use, and at most once in each process.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import shutil

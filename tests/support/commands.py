@@ -1,7 +1,5 @@
 """Helpers that create shell scripts for tests and inspect the processes that the scripts start."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import psutil

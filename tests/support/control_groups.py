@@ -1,7 +1,5 @@
 """Temporary control groups, in which tests run the applications of resources."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

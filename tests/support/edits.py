@@ -1,7 +1,5 @@
 """Composable edits of a cluster.toml file. Each edit is a function from the old text to the new text."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A scriptable fake recovery kit, and a harness that runs its actions through the executor."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Content for the files of a fake /proc, which `agent.system.processes.procfs.ROOT` can point to."""
 
-from __future__ import annotations
-
 
 def format_stat(pid: int, name: str, state: str = "S", *, parent_pid: int = 1) -> str:
     """Return a complete /proc/PID/stat whose counters are zero."""

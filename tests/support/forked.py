@@ -9,8 +9,6 @@ Invariants:
 - The test process starts the fork server after `reset_guard.cover`, and the server exits with that process.
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import gc
@@ -91,7 +89,7 @@ class ForkedProcess:
                 self._replies.settimeout(timeout)
                 try:
                     reply = self._replies.recv(100)
-                except (TimeoutError, BlockingIOError):
+                except TimeoutError, BlockingIOError:
                     raise subprocess.TimeoutExpired(self.args, timeout) from None
                 self._replies.close()
                 self.returncode = int(reply) if reply else -signal.SIGKILL

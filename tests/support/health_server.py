@@ -1,7 +1,5 @@
 """An HTTP server on the loopback interface whose response a test can change, as a target of health checks."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator

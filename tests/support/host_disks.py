@@ -1,7 +1,5 @@
 """Keeps the agents of the tests from measuring their host's disks, which may be nearly full."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from functools import cache

@@ -1,7 +1,5 @@
 """Helpers that run one agent of a two-node cluster inside the test process."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Helpers that run both nodes of a cluster in the test process, each with its own configuration file."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Installs tools that have a virtual environment of their own, because their dependencies are large."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import shutil

@@ -3,8 +3,6 @@
 A fixture that starts processes stores a function that returns their logs in the pytest stash, under `LOGS`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

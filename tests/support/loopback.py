@@ -4,8 +4,6 @@ One shell script implements the resources. It keeps a file for each resource tha
 daemon for the resource "db", and logs every call.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal
@@ -233,7 +231,7 @@ def is_alive(pid: int) -> bool:
     """Return whether the process is running. A zombie counts as not running."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"
-    except (FileNotFoundError, ProcessLookupError):  # The process may be reaped during the read.
+    except FileNotFoundError, ProcessLookupError:  # The process may be reaped during the read.
         return False
 
 

@@ -3,8 +3,6 @@
 Use `fields` where the test has the message itself. Use `english` or `shows` where it has only the text.
 """
 
-from __future__ import annotations
-
 import re
 from string import Formatter
 from typing import Any

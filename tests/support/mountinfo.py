@@ -1,7 +1,5 @@
 """Mount tables for tests that replace the kernel's."""
 
-from __future__ import annotations
-
 from recovery_kits.filesystem.mounts import Mount, _parse
 
 

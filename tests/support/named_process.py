@@ -1,7 +1,5 @@
 """Real processes whose names and files are difficult to parse."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

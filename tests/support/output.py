@@ -1,7 +1,5 @@
 """Assertions about errors that carry the output of an application, a script or a check."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Builds certificates and keys as PEM text, for tests of the comparison of files."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 

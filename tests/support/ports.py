@@ -1,7 +1,5 @@
 """Allocates ports for the servers that tests start."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import socket

@@ -12,8 +12,6 @@ Invariants:
   host, execute `PROGRAM` with the path of a cluster.toml.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A `ServiceContext` for a node of a simulated cluster, with peer RPC that responds immediately."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Typed building blocks for testing a service without an agent."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Builds the text of a small cluster.toml with two nodes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 SCRIPT = 'kit = "generic"\nid = "app"\nrestore = "/bin/true"\nremove = "/bin/true"\n'

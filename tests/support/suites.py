@@ -3,8 +3,6 @@
 A test that has no suite marker, neither its own nor its module's, gets the default of its path.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from fnmatch import fnmatch

@@ -1,7 +1,5 @@
 """Tests that the suite hides the IMDS and credentials of its host, which a mock in a namespace plays."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that a test whose requirements are not met is skipped with the reason, except where CI forbids it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that `reset_guard` keeps tests from resetting the host. A regular file replaces the kernel's."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

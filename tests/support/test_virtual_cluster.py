@@ -1,7 +1,5 @@
 """Tests that the virtual cluster runs real agents, is repeatable, and detects what it must."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 

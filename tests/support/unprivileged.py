@@ -1,7 +1,5 @@
 """Files of root and of an unprivileged user, for tests of the paths that such a user can name or replace."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import shutil

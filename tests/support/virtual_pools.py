@@ -4,8 +4,6 @@ Hours of simulated time take about a second. A node is considered lost after two
 real heartbeats. State files survive a simulated restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import types
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
@@ -240,7 +238,7 @@ class PoolSimulation:
         work = run()
 
         @types.coroutine
-        def steps() -> Generator[Any, None, None]:
+        def steps() -> Generator[Any]:
             awaited = work.send(None)
             while True:
                 try:

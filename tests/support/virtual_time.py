@@ -1,7 +1,5 @@
 """An event loop with a virtual clock, which jumps to the next timer instead of sleeping."""
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 from typing import Any

@@ -1,20 +1,16 @@
 """Helpers that run coroutine tests and poll for conditions."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect
 import time
 from collections.abc import Callable, Coroutine
-from typing import ParamSpec
 
-P = ParamSpec("P")
 WAIT_TIMEOUT_S = 30.0  # Default timeout of one wait.
 TEST_TIMEOUT_S = 180.0  # Timeout of a coroutine test. The longest computes for 16 s on a busy host.
 
 
-def on_loop(test: Callable[P, Coroutine[None, None, None]]) -> Callable[P, None]:
+def on_loop[**P](test: Callable[P, Coroutine[None, None, None]]) -> Callable[P, None]:
     """Wrap a coroutine test so that it runs on a new event loop, with a timeout. The test may use
     fixtures.
     """

@@ -1,7 +1,5 @@
 """A loopback cluster of real agents with two voters and three workers. A file simulates the application."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of `is_local`, which determines whether an IP address belongs to this host."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from ipaddress import ip_address

@@ -1,7 +1,5 @@
 """Tests that small files are created and replaced atomically."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

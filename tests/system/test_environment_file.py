@@ -1,7 +1,5 @@
 """Tests the parser of the agent's environment file, and the variables that commands take from it."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

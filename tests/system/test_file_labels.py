@@ -4,8 +4,6 @@ The labels are real attributes, and libselinux reads real rules, but this host l
 tests/lab/test_selinux_labels.py has a kernel that enforces one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes.util
 import errno

@@ -1,7 +1,5 @@
 """The limits of the free space, and the figures of unusual filesystems."""
 
-from __future__ import annotations
-
 import subprocess
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that only one agent can use a directory, and that the lock is released however that agent exits."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that the users of /proc and /sys accept every name that the kernel can report."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

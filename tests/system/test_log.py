@@ -1,7 +1,5 @@
 """Tests that the log is written in a background thread, so that a blocked log never blocks the event loop."""
 
-from __future__ import annotations
-
 import logging
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for the references of messages to the manual."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

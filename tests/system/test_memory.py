@@ -2,8 +2,6 @@
 cheap.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Tests of the advice on how to install a missing program."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

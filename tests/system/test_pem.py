@@ -1,7 +1,5 @@
 """Tests for the parsing of certificates."""
 
-from __future__ import annotations
-
 import subprocess
 
 from agent.readiness.comparison.fingerprint import read_certificates

@@ -1,7 +1,5 @@
 """Tests the reader of /proc with real processes, and with truncated files."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import random

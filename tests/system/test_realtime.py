@@ -1,7 +1,5 @@
 """Tests of real-time scheduling and memory locking, where they are permitted, and of the boot-time clock."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

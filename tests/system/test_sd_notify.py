@@ -1,7 +1,5 @@
 """Tests of the sd_notify messages and watchdog keep-alives, which are no-ops outside systemd."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Tests the system call wrappers, both with Python's own wrappers and without them, as on conda-forge."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests of the decoding of text files, and of control characters in the log, on terminals and in JSON."""
 
-from __future__ import annotations
-
 import json
 import logging
 

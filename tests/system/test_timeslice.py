@@ -1,7 +1,5 @@
 """Tests that a long computation yields to the other tasks of the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Generator
 

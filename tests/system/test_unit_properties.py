@@ -1,7 +1,5 @@
 """Tests the parser of `systemctl show`. tests/systemd/test_systemd_kit.py checks it with a real systemd."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that root accesses an unprivileged user's paths only with that user's rights."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import pwd

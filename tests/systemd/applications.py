@@ -3,8 +3,6 @@
 In every text, PLACE stands for the application's directory, NAME for its name and PORT for its TCP port.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 

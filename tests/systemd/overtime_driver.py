@@ -3,8 +3,6 @@
 The arguments are the timeout in seconds and the units. It runs in the container, whose PIDs systemd reports.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

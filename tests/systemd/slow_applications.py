@@ -4,8 +4,6 @@ Only /mnt/disk is a real disk, so their data and access logs are there. A timeou
 is never prolonged, so the tests shorten the defaults themselves.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple

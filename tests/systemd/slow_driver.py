@@ -4,8 +4,6 @@ The arguments are the action and the file. The output is a JSON object with each
 and detail. The program runs in the container, whose PIDs systemd reports.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

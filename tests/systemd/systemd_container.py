@@ -6,8 +6,6 @@ The container stops with its `Machine`, and `SystemdContainer.close` removes its
 Settings that the kernel enforces, such as `MemoryMin=`, are not tested with it.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Mapping
@@ -140,7 +138,7 @@ class SystemdContainer:
             raise AssertionError(f"{self.machine.name}: systemd ended")
         try:
             return self.run("systemctl", "is-system-running", check=False) in {"running", "degraded"}
-        except (IndexError, FileNotFoundError, ProcessLookupError):
+        except IndexError, FileNotFoundError, ProcessLookupError:
             return False  # The container's processes have not started yet.
 
     def _remove_cgroups(self) -> None:

@@ -4,8 +4,6 @@ Each row has a hierarchy of its own in one shared cluster. Local recovery and fa
 the fault lasts.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests the discovery and the copying of a packaged application's files, and an upgrade of its package."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Tests that the console's systemd unit runs as a dedicated unprivileged user and can reach the agent."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 import sysconfig

@@ -3,8 +3,6 @@
 A container cannot have a mirror, so `protect_driver.py` runs both commands with a directory in its place.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """Tests a rolling upgrade from 0.7.0, and the way back, with a hierarchy that has only the required keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

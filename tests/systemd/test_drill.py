@@ -2,8 +2,6 @@
 stores its report.
 """
 
-from __future__ import annotations
-
 import json
 
 import pytest

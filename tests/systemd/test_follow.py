@@ -1,7 +1,5 @@
 """Tests that the settings of nginx and PostgreSQL follow from the owner to the standby under systemd."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 A directory that both nodes share stands in for the mirror. The tests share a cluster, in any order.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Iterator

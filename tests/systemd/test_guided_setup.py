@@ -1,7 +1,5 @@
 """Tests `kage init` and `kage join` on hosts with systemd that have `kage` but no units, as after pip."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests, under real agents and systemd, hierarchies whose data would stay behind."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 The hosts know the fake AWS only from the agent's environment file, which the commands must therefore read.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing

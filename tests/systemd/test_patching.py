@@ -1,7 +1,5 @@
 """Runs the commands of docs/how-to/patch-a-cluster.md on three nodes under systemd."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 import uuid

@@ -3,8 +3,6 @@
 Debian has only one major version, so `make postgresql` fetches the next one, which a link then installs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests `kage protect UNIT` on two hosts with systemd, whose service is already running."""
 
-from __future__ import annotations
-
 import json
 import tomllib
 from collections.abc import Iterator

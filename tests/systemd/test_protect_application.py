@@ -4,8 +4,6 @@ A container cannot have a mirror, which tests/lab/test_protect.py covers. The te
 every run of CI includes the rollback that has to copy data back.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import sys

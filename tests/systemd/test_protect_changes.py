@@ -1,7 +1,5 @@
 """Tests deployments through a link, a repeated `kage protect`, and a package that owns files in the data."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 import tomllib

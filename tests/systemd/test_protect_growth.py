@@ -1,7 +1,5 @@
 """Adds data directories to a protected service under real systemd, with a failure or a kill in each phase."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.machines.machine import wait_until

@@ -1,7 +1,5 @@
 """Tests that nginx publishes no copy of a private directory in its document root. The tests run in order."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that `kage protect` completes a move that the command of release 0.3.0 has begun."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator

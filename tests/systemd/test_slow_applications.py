@@ -3,8 +3,6 @@
 The executor runs in one systemd container, without an agent. The actions of each group run concurrently.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator, Mapping

@@ -3,8 +3,6 @@
 The tests share a cluster whose agents have short default timeouts. Each test has its own hierarchy.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

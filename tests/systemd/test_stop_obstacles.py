@@ -1,7 +1,5 @@
 """Tests planned work under real agents and systemd while a foreign unit holds the hierarchy's filesystem."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

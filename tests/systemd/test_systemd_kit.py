@@ -1,7 +1,5 @@
 """Tests of the `systemd` kit against a real systemd, with units whose state `active` can mislead."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

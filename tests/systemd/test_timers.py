@@ -1,7 +1,5 @@
 """Tests that real systemd runs a protected timer's job once for each scheduled time, wherever it runs."""
 
-from __future__ import annotations
-
 import sys
 import time
 

@@ -2,8 +2,6 @@
 docs/reference/systemd.md).
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -4,8 +4,6 @@ A directory that the nodes share stands in for the mirror, which tests/lab cover
 cluster in any order, and each uses its own hierarchy.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import sys

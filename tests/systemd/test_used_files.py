@@ -1,7 +1,5 @@
 """Tests that `kage protect` finds what an application uses although no unit or package names it."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Iterator
 

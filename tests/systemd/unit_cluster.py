@@ -1,7 +1,5 @@
 """A cluster whose agents run under systemd, and its pytest fixture."""
 
-from __future__ import annotations
-
 import secrets
 import shutil
 from collections.abc import Iterator, Mapping, Sequence

@@ -2,8 +2,6 @@
 English.
 """
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """A mock AWS account with a VPC and Debian images, to which a Terraform example is applied."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from pathlib import Path

@@ -5,8 +5,6 @@ The Debian mirror offers no RPM-based system, so `red_hat` builds a Debian that 
 Its dnf and rpm are real, but all of its RPM packages are stubs.
 """
 
-from __future__ import annotations
-
 import hashlib
 import platform
 import subprocess

@@ -1,7 +1,5 @@
 """Fixtures with initialised copies of the Terraform modules. They skip a test if Terraform is unavailable."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Converts a Terraform state into the state that a released version of the modules would have written."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

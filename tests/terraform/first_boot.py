@@ -1,7 +1,5 @@
 """A harness that runs a node's first-boot program with fake commands and downloads."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import importlib.util

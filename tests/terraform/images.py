@@ -1,7 +1,5 @@
 """Registers images on the mock AWS server that look like Debian's official AMIs."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from moto.ec2 import ec2_backends

@@ -14,8 +14,6 @@ Addresses, route tables, the arbiter's table, the SNS topic and the network devi
 them.
 """
 
-from __future__ import annotations
-
 import base64
 import gzip
 import json

@@ -4,8 +4,6 @@ The process has one configuration at a time, so it must serve only one command a
 its own network namespace, and with the credentials in its own environment.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

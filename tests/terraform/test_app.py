@@ -1,7 +1,5 @@
 """Tests that the lab's application returns 200 with the database's reply, and 503 without a database."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

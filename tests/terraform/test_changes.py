@@ -1,7 +1,5 @@
 """Tests that changing a cluster's Terraform settings never stops both nodes or revokes their IAM roles."""
 
-from __future__ import annotations
-
 import ast
 import base64
 import gzip

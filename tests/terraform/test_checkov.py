@@ -5,8 +5,6 @@ these comments, and its failed checks are compared with them. It is installed fr
 separate virtual environment, build/checkov.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import platform

@@ -2,8 +2,6 @@
 Store.
 """
 
-from __future__ import annotations
-
 import json
 import runpy
 from pathlib import Path

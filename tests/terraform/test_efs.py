@@ -1,7 +1,5 @@
 """Tests of the EFS example, a cluster without a mirror, on the mock AWS server."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

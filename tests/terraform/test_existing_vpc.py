@@ -3,8 +3,6 @@
 Overrides add a third node and give the nodes different CPU architectures.
 """
 
-from __future__ import annotations
-
 import json
 import tomllib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests of a node's first-boot program, with fake commands and downloads that record their calls."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

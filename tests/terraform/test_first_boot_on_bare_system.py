@@ -5,8 +5,6 @@ The repository, the packages and Parameter Store are served locally. Stubs repla
 agent's package and the agent's package, which tests/packaging covers.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import runpy

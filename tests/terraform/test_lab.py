@@ -4,8 +4,6 @@ The tests share one apply, and the last test destroys it. They do not use real A
 quotas, IAM conditions, or the execution of user data at boot.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import stat

@@ -4,8 +4,6 @@ They cover a region without a zone "c", other address ranges, Graviton instances
 directory, and a network that is created together with the target of its virtual IP.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests the code from `kage aws setup --format terraform` with Terraform and the mock AWS server."""
 
-from __future__ import annotations
-
 import re
 from ipaddress import ip_address
 from pathlib import Path

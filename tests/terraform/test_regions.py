@@ -1,7 +1,5 @@
 """Tests that cluster.toml and the Terraform variables accept every region that botocore knows."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -2,8 +2,6 @@
 NetworkManager.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from string import Template

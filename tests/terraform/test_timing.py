@@ -1,7 +1,5 @@
 """Tests that the cluster module accepts the same durations, and knows the same presets, as the agent."""
 
-from __future__ import annotations
-
 import re
 
 from agent.config.tables import PRESETS

@@ -1,7 +1,5 @@
 """Tests that an unavailable AWS provider is reported with its cause and never lets a test pass silently."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

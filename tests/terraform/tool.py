@@ -7,8 +7,6 @@ Invariants:
 - The environment is set explicitly, so the user's settings and credentials are never used.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

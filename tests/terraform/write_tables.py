@@ -5,8 +5,6 @@
 Everything from the line "## Variables" onward is overwritten. A test checks that the READMEs are up to date.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

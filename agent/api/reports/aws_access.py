@@ -3,8 +3,6 @@
 A failure travels among the node's conditions, with the state "healthy", so that an older reader ignores it.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from agent.api.reports.condition_view import ConditionView

@@ -1,7 +1,5 @@
 """The form in which the backups of mirrored data pass between `kage`, the agent and its API."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

@@ -5,8 +5,6 @@ and unknown keys are ignored. The additional key `others` lists, in the same for
 route requests.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from agent.plan.pools.gateways import GatewayView

@@ -1,7 +1,5 @@
 """The cause of a fault, as data that the status, the incidents and the console share."""
 
-from __future__ import annotations
-
 import msgspec
 
 from agent.core.text.output import join_output, separate_output

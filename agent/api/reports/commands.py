@@ -1,7 +1,5 @@
 """Report types for the results of operator commands."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -1,7 +1,5 @@
 """The form in which an active condition is sent to peers and returned by the API."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Report types for the configuration, the available recovery kits, and configuration and host checks."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

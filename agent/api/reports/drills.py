@@ -1,7 +1,5 @@
 """Report types for `kage drill`, which tests a failure or a switchover in the live cluster."""
 
-from __future__ import annotations
-
 import msgspec
 
 from agent.api.reports.history import TimelineReport

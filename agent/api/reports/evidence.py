@@ -1,7 +1,5 @@
 """The report type for the inputs of the health state that come from other nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """The form in which the API returns the free space of a filesystem."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

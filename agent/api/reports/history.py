@@ -1,7 +1,5 @@
 """Report types for the cluster's history: events, takeover timelines and availability."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

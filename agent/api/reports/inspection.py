@@ -1,7 +1,5 @@
 """Report types for the details of one resource, and for the metrics that the web console charts."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -5,8 +5,6 @@ unknown keys are ignored, so that details from other versions and from third-par
 they are understood.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from agent.decoding import decode_json

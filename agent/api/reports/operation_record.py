@@ -1,7 +1,5 @@
 """The record of a guided operation, as it is stored, sent to peers and returned by the API."""
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Request and report types for `kage plan`, which simulates an event and predicts its effect."""
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """The API's status reports on managed pools and health policies, and the operator's pool commands."""
 
-from __future__ import annotations
-
 import msgspec
 
 from agent.plan.pools.maintenance import PoolMaintenance

@@ -7,8 +7,6 @@ Invariants:
 - No finding prevents a failover, or causes a move.
 """
 
-from __future__ import annotations
-
 from enum import Enum, IntEnum, StrEnum, auto
 from typing import NamedTuple, Protocol
 

@@ -3,8 +3,6 @@
 A command writes its record only if `RECORD_VARIABLE` names a file. The agent of the same host reads it.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

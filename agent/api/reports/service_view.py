@@ -1,7 +1,5 @@
 """The evidence that a node has served a hierarchy's clients, in the form that peers and clients read."""
 
-from __future__ import annotations
-
 import msgspec
 
 TRIAL = "trial"  # The topic of the readiness problem for a failed trial.

@@ -1,7 +1,5 @@
 """Report types for the current cluster state: nodes, hierarchies, resources, quorum and standby readiness."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Report types for the parts of the cluster's topology that the status report lacks."""
 
-from __future__ import annotations
-
 import msgspec
 
 

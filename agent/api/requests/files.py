@@ -1,7 +1,5 @@
 """The requests with which root compares and copies the configuration files of a hierarchy."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Literal
 

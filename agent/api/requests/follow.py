@@ -1,7 +1,5 @@
 """The requests with which a standby pulls the owner's changed settings."""
 
-from __future__ import annotations
-
 import msgspec
 
 from agent.api.requests.files import FileContent, FileState

@@ -5,8 +5,6 @@ Invariants:
 - Every request is idempotent.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 import msgspec

@@ -4,8 +4,6 @@
 name is informational and grants no permission; `agent.server.routes.auth` handles authorization.
 """
 
-from __future__ import annotations
-
 import os
 from contextvars import ContextVar
 from typing import TYPE_CHECKING

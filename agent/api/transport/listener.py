@@ -5,8 +5,6 @@ Invariants:
 - Every wait has a timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno
@@ -144,12 +142,12 @@ class _EmbeddedServer(uvicorn.Server):
         await self.stop_requested.wait()
 
     @contextlib.contextmanager
-    def capture_signals(self) -> Generator[None, None, None]:
+    def capture_signals(self) -> Generator[None]:
         yield
 
 
 @contextlib.contextmanager
-def _bound_socket(path: Path, group: int | None) -> Generator[socket.socket, None, None]:
+def _bound_socket(path: Path, group: int | None) -> Generator[socket.socket]:
     _remove_stale(path)
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
         listener.bind(str(path))
@@ -181,6 +179,6 @@ def _remove_stale(path: Path) -> None:
         except ConnectionRefusedError:
             path.unlink(missing_ok=True)
             return
-        except (TimeoutError, BlockingIOError):
+        except TimeoutError, BlockingIOError:
             pass  # A process is listening, but it is too busy to accept the connection.
     raise OSError(errno.EADDRINUSE, "another agent is already listening on this socket", str(path))

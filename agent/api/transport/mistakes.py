@@ -1,7 +1,5 @@
 """Responses that name each mistake of a request at its field, so that a form can show it there."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from starlette.responses import Response

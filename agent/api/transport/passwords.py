@@ -1,7 +1,5 @@
 """Salted scrypt hashes of web console passwords, in the format that the configuration file stores."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import secrets

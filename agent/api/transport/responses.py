@@ -3,10 +3,6 @@
 Input is validated before it reaches the agent, so invalid input never causes a 500 response.
 """
 
-from __future__ import annotations
-
-from typing import TypeVar
-
 import msgspec
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, Request
@@ -16,8 +12,6 @@ from agent.api.reports import AnswerReport
 from agent.core.text.phrases import Phrase, Text, message
 from agent.decoding import decode_json
 from agent.i18n import in_english
-
-T = TypeVar("T")
 
 MAX_BODY_BYTES = 4_096
 MAX_CONFIG_BODY_BYTES = 2 << 20  # Limit for a JSON body that contains a configuration file.
@@ -49,7 +43,7 @@ async def read_body(request: Request, max_bytes: int = MAX_BODY_BYTES) -> bytes:
     return bytes(body)
 
 
-def decode(body: bytes, body_type: type[T], hint: str) -> T:
+def decode[T](body: bytes, body_type: type[T], hint: str) -> T:
     """Decode a JSON request body into the given type, treating an empty body as `{}`.
 
     Raise `HttpError` (400) with `hint` if the body is invalid.

@@ -9,8 +9,6 @@ Invariants:
 - A token that was obtained with a password is bound to that password and to the role of its user.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re
@@ -137,7 +135,7 @@ def _decode_signed(text: str, accepted: Sequence[bytes]) -> Token | None:
         return None
     try:
         signed = b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
-    except (NotBase64, ValueError):
+    except NotBase64, ValueError:
         return None
     signature, body = signed[:32], signed[32:]
     if not any(hmac.compare_digest(signature, hmac.digest(secret, body, "sha256")) for secret in accepted):

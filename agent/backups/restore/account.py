@@ -6,8 +6,6 @@ Invariants:
   cluster may use the same names.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 import uuid

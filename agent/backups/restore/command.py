@@ -1,7 +1,5 @@
 """`kage mirror restore`: restore, mount, test or release a backup, and delete its temporary volumes."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import fcntl

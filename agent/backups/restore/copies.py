@@ -8,8 +8,6 @@ Invariants:
 - The volumes are never assembled as an array.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import uuid

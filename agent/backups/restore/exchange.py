@@ -12,8 +12,6 @@ Invariants:
 - No link of the application's user is followed (`agent.system.files.user_paths`).
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Callable, Collection, Iterator

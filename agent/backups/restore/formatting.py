@@ -6,8 +6,6 @@ Invariants:
   a power cut the device either cannot be mounted, or has the marker that blocks the service.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import tempfile

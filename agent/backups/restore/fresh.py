@@ -11,8 +11,6 @@ Invariants:
 - A failure before the first erasure returns the hierarchy to its earlier state.
 """
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 from pathlib import Path

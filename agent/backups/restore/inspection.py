@@ -5,8 +5,6 @@ Invariants:
 - A backup is rejected if the account that owns a data directory here had another ID on the backup's host.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import stat

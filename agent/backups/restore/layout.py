@@ -1,7 +1,5 @@
 """The filesystems of a hierarchy's mirrors on this node, and the resources that use them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple

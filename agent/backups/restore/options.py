@@ -1,7 +1,5 @@
 """The options of `kage mirror restore`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The sentences in which a restore describes its plan, its duration and its cost."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path

@@ -8,8 +8,6 @@ Invariants:
 - The application of a hierarchy that is out of service does not start on the old data.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import time

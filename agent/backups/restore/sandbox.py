@@ -6,8 +6,6 @@ Invariants:
 - The sandbox is killed when this node becomes the hierarchy's owner, or when `kage` dies.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """The backup that a restore has mounted."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path

@@ -9,8 +9,6 @@ Invariants:
 - A copy is continued only from the same backup, and only if it still has every file before the checkpoint.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os
@@ -119,7 +117,7 @@ class StagedCopy:
         try:
             copied = self._tree.files[: found.file + 1] if found.source == self._source else []
             is_intact = all((self._target / name).lstat().st_size == size for name, size in copied)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         return found if copied and is_intact else None
 
@@ -214,7 +212,7 @@ def delete_copy(directory: Path) -> None:
         shutil.rmtree(directory)
 
 
-def _run(work: Callable[[Chunk], object], chunks: Iterable[Chunk]) -> Generator[Chunk, None, None]:
+def _run(work: Callable[[Chunk], object], chunks: Iterable[Chunk]) -> Generator[Chunk]:
     """Do the work for each chunk in parallel, and yield the finished chunks in their order."""
 
     def do(chunk: Chunk) -> Chunk:

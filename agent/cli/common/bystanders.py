@@ -1,7 +1,5 @@
 """Warns of the processes that a move will terminate, and finds the caller's own shell among them."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Finds the directories of databases that releases up to 0.7.0 created as root, for `kage upgrade --plan`."""
 
-from __future__ import annotations
-
 import asyncio
 import pwd
 import tempfile

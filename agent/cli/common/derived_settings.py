@@ -1,7 +1,5 @@
 """Finds the settings that release 0.8.0 derives and 0.7.0 does not, for `kage upgrade --plan`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

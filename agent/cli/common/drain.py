@@ -1,7 +1,5 @@
 """Descriptions of the progress of a drain, for the commands that show it or wait for it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from agent.api.reports.pools import PoolShown

@@ -1,7 +1,5 @@
 """Helpers for subcommands that query the event history: the filter options and warnings about gaps."""
 
-from __future__ import annotations
-
 import time
 from argparse import Namespace
 from collections.abc import Sequence

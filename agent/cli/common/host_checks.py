@@ -4,8 +4,6 @@ The checks run concurrently, each with a timeout. They change nothing, except th
 test record of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
@@ -234,7 +232,7 @@ async def _name_collision_findings(config: Config, arbiter: Arbiter) -> list[Fin
     try:
         own_fingerprint = cluster_fingerprint(config, keys.load(config.key_file).ids)
         fingerprints, _ = await arbiter.read_fingerprints()
-    except (keys.KeyFileError, ArbiterUnavailableError, ArbiterRefusedError):
+    except keys.KeyFileError, ArbiterUnavailableError, ArbiterRefusedError:
         # A key file error is reported separately, and the arbiter passed its validation a moment ago.
         return []
     collision = find_name_collision(config.cluster.name, own_fingerprint, fingerprints)

@@ -1,7 +1,5 @@
 """Finds the data that release 0.8.0 will report as staying behind, for `kage upgrade --plan`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import tempfile

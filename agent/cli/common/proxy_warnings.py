@@ -4,8 +4,6 @@ The active load balancer's traffic is the best evidence. Without it, as before a
 other resources decide.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path

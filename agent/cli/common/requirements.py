@@ -1,7 +1,5 @@
 """The requirements of each subcommand on the host, which are checked before its module is imported."""
 
-from __future__ import annotations
-
 from agent.system import support
 
 # Each entry is the beginning of a handler's "module:function" string.

@@ -1,7 +1,5 @@
 """Notes on how standbys look for a second instance of an application that scripts control."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

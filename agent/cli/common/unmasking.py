@@ -4,8 +4,6 @@ Agents mask values that may be secret, because they also log their rejections. T
 the configuration, so the CLI repeats the kits' validation and shows its unmasked errors.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

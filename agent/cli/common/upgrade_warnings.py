@@ -5,8 +5,6 @@ releases after the oldest supported one. An action applies only to an upgrade th
 warning ends with that upgrade.
 """
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The status of the workers, derived from the configuration and the managed pools."""
 
-from __future__ import annotations
-
 import tomllib
 from argparse import Namespace
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The commands and links with which the user reaches a cluster that `kage demo --keep` leaves running."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

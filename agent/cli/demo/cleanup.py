@@ -5,8 +5,6 @@ Invariants:
 - The demo and each host hold a shared lock on the directory, and the last one to exit removes it.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """The demo's client, which increments the counter continuously and measures what it experiences."""
 
-from __future__ import annotations
-
 import threading
 import time
 from dataclasses import dataclass

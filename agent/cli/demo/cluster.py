@@ -1,14 +1,12 @@
 """The demo's cluster: three hosts in a private directory, which exist for the duration of a `with` block."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal
 
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
@@ -24,8 +22,6 @@ _POLL_INTERVAL_S = 0.1
 _LOG_LINES = 8
 # Other variables could connect an agent to systemd, to a control group or to an AWS account.
 _INHERITED = ("PATH", "HOME", "LANG", "LC_", "TZ", "LD_LIBRARY_PATH", "PYTHON")
-
-T = TypeVar("T")
 
 
 class Cluster:
@@ -76,7 +72,7 @@ class Cluster:
         """Return a client for the API of a node's agent."""
         return AgentClient(self._socket(node))
 
-    def wait_for(self, description: str, poll: Callable[[], T | None]) -> T:
+    def wait_for[T](self, description: str, poll: Callable[[], T | None]) -> T:
         """Call `poll` until its result is true, and return the result. An agent may be down meanwhile."""
         deadline = time.monotonic() + WAIT_TIMEOUT_S
         while time.monotonic() < deadline:

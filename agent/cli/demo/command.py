@@ -1,7 +1,5 @@
 """`kage demo`: start a cluster, kill the node that runs its service, and report what a client experienced."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import time

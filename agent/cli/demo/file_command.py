@@ -1,7 +1,5 @@
 """`kage demo FILE`: run the cluster of a configuration file through its steps, and print their results."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

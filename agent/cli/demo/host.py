@@ -7,8 +7,6 @@ Invariants:
 - When stdin is closed, which happens however the demo exits, the host kills its node and exits.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import shutil

@@ -1,7 +1,5 @@
 """The demo's private directory, its ports and its cluster configuration."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

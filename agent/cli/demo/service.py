@@ -5,8 +5,6 @@ a file that all nodes share, which stands in for a replicated disk. The demo cop
 directory and runs it with `python -I -S`, so it imports only the standard library.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal
@@ -29,7 +27,7 @@ def request(port: int, method: str, timeout_s: float) -> tuple[str, int] | None:
             body = response.read(4_096).partition(b"\r\n\r\n")[2]
         node, count = body.decode().split()
         return node, int(count)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -1,7 +1,5 @@
 """Blocking access to the lab's AWS account with the user's credentials: EC2 calls and SSM Run Command."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -7,8 +7,6 @@ Invariants:
 - The exit code is 0 only if every step passed and the lab is restored.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 import time

@@ -1,7 +1,5 @@
 """Control of the write probe on the lab's client instance."""
 
-from __future__ import annotations
-
 import base64
 import inspect
 import secrets

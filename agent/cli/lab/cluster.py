@@ -1,9 +1,6 @@
 """Queries and commands for the lab's agents, which run `kage` on the nodes through SSM."""
 
-from __future__ import annotations
-
 import shlex
-from typing import TypeVar
 
 import msgspec
 
@@ -13,8 +10,6 @@ from agent.cli.lab.account import Account
 from agent.cli.lab.errors import LabError, retry
 from agent.decoding import decode_json
 from agent.health.health import HEALTHY, problem_sentence
-
-T = TypeVar("T")
 
 
 class Cluster:
@@ -89,7 +84,7 @@ class Cluster:
             )
         return status, view
 
-    def _query(self, node: str, script: str, kind: type[T]) -> T:
+    def _query[T](self, node: str, script: str, kind: type[T]) -> T:
         try:
             return decode_json(self._account.run(node, script), type=kind)
         except msgspec.DecodeError as error:

@@ -1,12 +1,8 @@
 """The errors of `kage lab check`, and a bounded wait that retries after them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
-T = TypeVar("T")
 FIRST_INTERVAL_S, MAX_INTERVAL_S = 0.1, 2.0
 
 
@@ -18,7 +14,7 @@ class LabError(Exception):
         self.text, self.hint, self.code = text, hint, code
 
 
-def retry(attempt: Callable[[], T], timeout_s: float, goal: str) -> T:
+def retry[T](attempt: Callable[[], T], timeout_s: float, goal: str) -> T:
     """Call `attempt` until it raises no LabError, and return its result.
 
     After `timeout_s`, raise a LabError that names `goal` and the last failure.

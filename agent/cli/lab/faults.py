@@ -9,8 +9,6 @@ Invariants:
 - Only network ACLs with the tag `ACL_TAG` are deleted.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

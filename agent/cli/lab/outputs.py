@@ -1,7 +1,5 @@
 """The description of the lab, as read from `terraform output -json`."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 from typing import Annotated

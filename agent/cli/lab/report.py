@@ -1,7 +1,5 @@
 """The report of `kage lab check`, and its text form."""
 
-from __future__ import annotations
-
 import time
 
 import msgspec
@@ -65,7 +63,7 @@ def report_text(report: LabReport) -> str:
         )
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = [f"Lab check of {report.cluster} in {place}, {started}, kage {report.version}", ""]
-    lines += ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    lines += ["  ".join(map(str.ljust, row, widths, strict=True)).rstrip() for row in rows]
     lines += ["", "An outage is the longest time between two acknowledged writes of the client instance."]
     if not report.skip_os_shutdown:
         lines.append("This botocore lacks SkipOsShutdown, so the forced stop may have been a clean shutdown.")

@@ -6,8 +6,6 @@ Invariants:
 - A step passes only with complete measurements that show no lost write.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from contextlib import suppress

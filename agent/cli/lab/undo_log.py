@@ -5,8 +5,6 @@ Invariants:
 - Only one check at a time uses a directory.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import time

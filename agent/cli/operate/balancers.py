@@ -1,7 +1,5 @@
 """`kage pools`, `classes`, `drain` and `rule`: show and control load balancer backends and rules."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from collections.abc import Iterator, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """`kage cache purge`, and the description of a pool's cache in `kage pools`."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 
 from agent.api.client import AgentClient

@@ -6,8 +6,6 @@ Invariants:
 - A concurrent change is never undone: it is merged into the copy, and the apply is a compare-and-swap.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

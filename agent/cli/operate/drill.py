@@ -1,7 +1,5 @@
 """`kage drill`: run a drill and show its report, or list the reports of past drills."""
 
-from __future__ import annotations
-
 import time
 from argparse import Namespace
 from collections.abc import Sequence

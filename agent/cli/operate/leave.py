@@ -6,8 +6,6 @@ or to start a move that fails its checks. With `--require-handover`, it also ref
 no other node would take over. Unless the host is shutting down, the agent revokes a leave that fails.
 """
 
-from __future__ import annotations
-
 import os
 from argparse import Namespace
 from dataclasses import replace

@@ -3,8 +3,6 @@
 The command waits until every reachable node has the change and any requested stop or move has completed.
 """
 
-from __future__ import annotations
-
 from argparse import Namespace
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """The `kage mirror` subcommands that show a mirror's status or forward a simple command to the agent."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from collections.abc import Mapping
 

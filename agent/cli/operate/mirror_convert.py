@@ -5,8 +5,6 @@ Invariants:
 - A converted disk is brought in service only after its node has reported the conversion as done.
 """
 
-from __future__ import annotations
-
 from argparse import Namespace
 from collections.abc import Mapping
 

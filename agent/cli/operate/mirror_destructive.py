@@ -5,8 +5,6 @@ Invariants:
   with a command-line option.
 """
 
-from __future__ import annotations
-
 import shlex
 import sys
 from argparse import Namespace

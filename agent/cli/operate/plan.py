@@ -1,7 +1,5 @@
 """`kage plan`: a dry run that predicts the effect of a failure, a command or a configuration change."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 
 from msgspec.structs import replace

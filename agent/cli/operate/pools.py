@@ -3,8 +3,6 @@
 The module also renders the managed pools for `kage pools`.
 """
 
-from __future__ import annotations
-
 import time
 from argparse import Namespace
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """`kage ready --diff`, `--copy` and `--accept`: resolve differences in the standbys' configuration files."""
 
-from __future__ import annotations
-
 import difflib
 import re
 from argparse import Namespace

@@ -1,7 +1,5 @@
 """The entry point of `kage recover`, whose option `--abandon` gives up a guided operation."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 
 from agent.api.client import AgentClient

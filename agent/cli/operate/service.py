@@ -3,8 +3,6 @@
 Each one sends a command to the agent and then waits until the status shows the requested state.
 """
 
-from __future__ import annotations
-
 import sys
 from argparse import Namespace
 from collections.abc import Callable

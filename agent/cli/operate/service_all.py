@@ -3,8 +3,6 @@
 Ctrl-C cancels the remaining steps. Any other end of the command leaves them to the agent.
 """
 
-from __future__ import annotations
-
 from argparse import Namespace
 
 from agent.api.client import AgentClient

@@ -3,8 +3,6 @@
 The owner executes the whole restart (`agent.core.resources.restart`), and this command only follows it.
 """
 
-from __future__ import annotations
-
 from argparse import Namespace
 from functools import partial
 

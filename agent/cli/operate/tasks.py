@@ -1,7 +1,5 @@
 """`kage tasks`, `kage accept` and `kage deny`: list and decide the actions that await operator approval."""
 
-from __future__ import annotations
-
 import time
 from argparse import Namespace
 

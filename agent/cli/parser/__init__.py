@@ -5,8 +5,6 @@ handler is named by a `module:function` string, so that it is imported only when
 The module `overview` groups the subcommands for the help.
 """
 
-from __future__ import annotations
-
 import argparse
 import gettext
 import os
@@ -94,11 +92,11 @@ class _Parser(ArgumentParser):
 class _MainParser(_Parser):
     """The top-level parser, whose help groups the subcommands by task."""
 
-    def format_help(self) -> str:
+    def format_help(self, formatter: argparse.HelpFormatter | None = None) -> str:
         """Return the usage, the overview of the subcommands, the global options and the exit codes."""
         from agent.cli.parser.overview import format_overview  # noqa: PLC0415 (needed only for the help)
 
-        usage, _, options = super().format_help().partition("\n\n")
+        usage, _, options = super().format_help(formatter).partition("\n\n")
         return f"{usage}\n\n{format_overview(self)}\n\n{options}"
 
 

@@ -1,7 +1,5 @@
 """Parsers of the administrative subcommands: backup, upgrade, support, replay, import and help."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from agent.cli.parser.builder import CommandGroup, add_node, add_package, add_state_dir

@@ -1,7 +1,5 @@
 """Helpers that define the subcommands of `kage` and their shared options."""
 
-from __future__ import annotations
-
 import os
 from argparse import Action, ArgumentParser, Namespace
 from pathlib import Path

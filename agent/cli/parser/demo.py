@@ -1,7 +1,5 @@
 """Parser of `kage demo`, which shows a failover on the local host."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from agent.cli.parser.builder import CommandGroup

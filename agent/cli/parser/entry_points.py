@@ -1,7 +1,5 @@
 """The options for clients outside the VPC, which `kage aws setup` and `kage protect` share."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser
 
 from agent.cli.parser.values import address, folded, identifier

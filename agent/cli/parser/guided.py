@@ -1,7 +1,5 @@
 """Parsers of the guided set-up subcommands, which show a plan and ask before they change anything."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser
 from collections.abc import Callable
 

@@ -2,8 +2,6 @@
 
 # ruff: noqa: SLF001 (argparse has no public API for introspection)
 
-from __future__ import annotations
-
 import argparse
 from argparse import Action, ArgumentParser
 from collections.abc import Iterator

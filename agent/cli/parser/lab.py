@@ -1,7 +1,5 @@
 """Parser of `kage lab`, which tests the Terraform lab from a workstation."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from agent.cli.parser.builder import CommandGroup

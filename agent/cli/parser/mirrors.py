@@ -1,7 +1,5 @@
 """Parser of `kage mirror`, which shows and controls the replication of disks between nodes."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser
 
 from agent.cli.parser.builder import CommandGroup, add_dry_run, add_timeout, add_wait_options

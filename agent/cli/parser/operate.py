@@ -1,7 +1,5 @@
 """Parsers of the subcommands that operate hierarchies, resources, pools and load balancers."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser
 
 from agent.cli.parser.builder import (

@@ -3,8 +3,6 @@
 The module is imported only when the overview is needed.
 """
 
-from __future__ import annotations
-
 from argparse import ArgumentParser
 
 from agent.cli.parser.introspection import iter_subcommands

@@ -1,7 +1,5 @@
 """Parsers of `kage plan`, which simulates a failure or an operation, and `kage drill`, which performs it."""
 
-from __future__ import annotations
-
 from agent.cli.parser.builder import (
     CommandGroup,
     add_data_overrides,

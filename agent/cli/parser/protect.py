@@ -1,7 +1,5 @@
 """Parser of `kage protect`, which adds an application to the running cluster."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, BooleanOptionalAction
 
 from agent.cli.parser import values

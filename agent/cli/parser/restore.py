@@ -1,7 +1,5 @@
 """Parser of `kage mirror restore`, which restores, mounts or tests a backup."""
 
-from __future__ import annotations
-
 from agent.cli.parser.builder import CommandGroup, add_state_dir
 from agent.cli.parser.values import directory, duration_ms, folded, initialization_rate
 

@@ -1,7 +1,5 @@
 """Parsers of the subcommands that set up a cluster, change its configuration and check its requirements."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Parsers of the subcommands that show the cluster's current state and history, and of `kage console`."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Parsers of `kage mirror snapshot` and `kage mirror backups`, and the options that enable backups."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser
 
 from agent.cli.parser.builder import CommandGroup

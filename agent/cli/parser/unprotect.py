@@ -1,7 +1,5 @@
 """Parsers of `kage unprotect` and `kage cluster destroy`, the inverses of `kage protect` and `kage init`."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser
 
 from agent.cli.parser.builder import CommandGroup, add_state_dir

@@ -2,22 +2,18 @@
 
 # ruff: noqa: PLC0415 (modules that only some subcommands need are imported lazily to keep startup fast)
 
-from __future__ import annotations
-
 import os
 import re
 from argparse import ArgumentTypeError
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from ipaddress import IPv4Address, IPv6Address
 
     from agent.cli.ui.times import Moment
     from agent.config.toml.host_port import HostPort
-
-T = TypeVar("T")
 
 
 class Default(int):
@@ -34,7 +30,7 @@ def moment(text: str) -> Moment:
     return parse_moment(text)
 
 
-def _convert(parse: Callable[..., T], text: str, *arguments: object) -> T:
+def _convert[T](parse: Callable[..., T], text: str, *arguments: object) -> T:
     """Call a parser, and raise its error as the only kind whose message argparse prints."""
     try:
         return parse(text, *arguments)

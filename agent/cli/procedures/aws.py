@@ -1,7 +1,5 @@
 """The handlers of `kage aws`."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 
 from agent.cli.common.arguments import read_options

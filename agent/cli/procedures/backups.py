@@ -1,7 +1,5 @@
 """The handlers of `kage mirror snapshot` and `kage mirror backups`."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 
 from agent.backups.listing import ListOptions, list_backups

@@ -1,7 +1,5 @@
 """The handler of `kage init`."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 
 from agent.cli.common.arguments import read_options

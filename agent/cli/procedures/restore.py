@@ -1,7 +1,5 @@
 """The handler of `kage mirror restore`."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 
 from agent.backups.restore.command import restore

@@ -1,7 +1,5 @@
 """The handlers of `kage unprotect` and `kage cluster destroy`."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 
 from agent.cli.common.arguments import read_options

@@ -1,7 +1,5 @@
 """The subcommands that add a host, and name the `kage aws setup` command that it needs."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 
 from agent.cli.setup import node

@@ -7,8 +7,6 @@ Invariants:
   on this node or on a peer.
 """
 
-from __future__ import annotations
-
 from argparse import Namespace
 from collections.abc import Iterator
 from pathlib import Path
@@ -116,7 +114,7 @@ def _predict_separations(backup: Bundle, state_dir: Path) -> list[str]:
         if (saved := read_saved_config(state_dir)) is None:
             return []
         active = parse(saved.text, backup.config.source, kits(), None)
-    except (SavedConfigDamagedError, ConfigError):
+    except SavedConfigDamagedError, ConfigError:
         return []  # The agent ignores such a saved configuration.
     return [in_english(reason) for reason in find_separations(active, backup.config, state_dir)]
 

@@ -1,7 +1,5 @@
 """`kage check`: validate a configuration file, and check that this node meets its requirements."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys

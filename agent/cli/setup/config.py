@@ -1,7 +1,5 @@
 """`kage config`, `extend` and `unextend`: show, compare, change and roll back the cluster configuration."""
 
-from __future__ import annotations
-
 import difflib
 import re
 import sys
@@ -254,7 +252,7 @@ def _unmask(client: AgentClient, rejection: str, text: str, name: str) -> str:
 
     try:
         node = client.status().node
-    except (Unreachable, AgentTimeoutError):
+    except Unreachable, AgentTimeoutError:
         return rejection
     return unmask_rejection(rejection, text, name, node)
 

@@ -1,7 +1,5 @@
 """`kage doctor`: check that this host and the AWS account meet the requirements of the configuration."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from argparse import Namespace

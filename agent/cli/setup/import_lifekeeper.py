@@ -7,8 +7,6 @@ Invariants:
 - A line, node or dependency that is not imported causes a warning, which is also a comment in the result.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

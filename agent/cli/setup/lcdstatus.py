@@ -5,8 +5,6 @@ The formats are taken from LifeKeeper's public documentation:
 - docs.us.sios.com/sps/8.10.2/en/topic/detailed-status-display
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`kage node add | remove | replace`: change the membership of a running cluster."""
 
-from __future__ import annotations
-
 import tomllib
 from argparse import Namespace
 from collections.abc import Callable, Mapping

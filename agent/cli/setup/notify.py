@@ -1,7 +1,5 @@
 """`kage notify test`: send test notifications directly from this host, without a running agent."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -1,7 +1,5 @@
 """`kage quorum force`: continue on the surviving nodes after a majority of the voters is permanently lost."""
 
-from __future__ import annotations
-
 import sys
 from argparse import Namespace
 

@@ -5,8 +5,6 @@ Invariants:
 - No finding is worse than a warning, because a fault of the backups does not affect a failover.
 """
 
-from __future__ import annotations
-
 import asyncio
 from argparse import Namespace
 from collections.abc import Awaitable

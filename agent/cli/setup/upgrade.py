@@ -1,7 +1,5 @@
 """`kage upgrade --plan`: print the commands for a rolling upgrade of the cluster, in execution order."""
 
-from __future__ import annotations
-
 import sys
 import tomllib
 from argparse import Namespace

@@ -8,8 +8,6 @@ Invariants:
 - A reachable worker leaves its pools only after its instances have been drained and stopped.
 """
 
-from __future__ import annotations
-
 import time
 import tomllib
 from argparse import Namespace

@@ -1,7 +1,5 @@
 """`kage events`: show or follow the merged event log of all nodes."""
 
-from __future__ import annotations
-
 import time
 from argparse import Namespace
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ Invariants:
 - The exit code is also non-zero if the agent does not respond.
 """
 
-from __future__ import annotations
-
 from argparse import Namespace
 
 from agent.api.client import AgentClient

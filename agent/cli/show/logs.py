@@ -3,8 +3,6 @@
 A node of `kage demo` has no unit, so its log file is shown instead.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

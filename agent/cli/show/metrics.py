@@ -1,7 +1,5 @@
 """`kage metrics`: print the local agent's Prometheus metrics."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 
 from agent.api.client import AgentClient

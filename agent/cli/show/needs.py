@@ -1,7 +1,5 @@
 """`kage ready --list`: show what a standby must have to be ready, how that is tested, and why."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 
 from agent.api.client import AgentClient

@@ -1,7 +1,5 @@
 """`kage ready`: show whether each standby could take over from the owner, and how to fix it if not."""
 
-from __future__ import annotations
-
 import time
 from argparse import Namespace
 from collections import Counter

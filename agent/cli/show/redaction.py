@@ -8,8 +8,6 @@ Invariants:
 - Valid JSON stays valid JSON, and valid TOML stays valid TOML.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import tomllib

@@ -1,7 +1,5 @@
 """`kage report`: the monthly availability of each hierarchy, and every outage with its cause."""
 
-from __future__ import annotations
-
 import time
 from argparse import Namespace
 

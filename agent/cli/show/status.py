@@ -1,7 +1,5 @@
 """`kage status`, `kage explain` and `kage node list`: show the current state of the cluster."""
 
-from __future__ import annotations
-
 import time
 from argparse import Namespace
 from collections.abc import Iterator, Sequence

@@ -8,8 +8,6 @@ Invariants:
 - Without `--include-output`, the bundle has nothing that an application, a script or a check has printed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import platform
@@ -110,7 +108,7 @@ def make_bundle(options: Namespace) -> int:
         try:
             shown = text if options.include_output else withhold_output(file_name, text)
             texts[file_name] = redact_file(file_name, shown, redact)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             missing[file_name] = "it is not valid TOML, so its secrets cannot be masked; see check.txt"
     missing = {file_name: redact(reason) for file_name, reason in missing.items()}
     texts["README.txt"] = _readme(texts, missing, include_output=options.include_output)

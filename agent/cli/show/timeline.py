@@ -1,7 +1,5 @@
 """`kage timeline`: show the steps of recent failovers and switchovers as a Gantt chart."""
 
-from __future__ import annotations
-
 import time
 from argparse import Namespace
 from collections.abc import Sequence

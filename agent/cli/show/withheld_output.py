@@ -4,8 +4,6 @@ Invariant: a text that release 0.7.0 or earlier may have written is omitted, or 
 because that release does not separate such output from its own sentences.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -4,8 +4,6 @@ Subcommands and options are embedded in the script. Names of nodes, hierarchies 
 the running agent, and are omitted if it does not respond within `QUERY_TIMEOUT_S`.
 """
 
-from __future__ import annotations
-
 import shlex
 import sys
 from argparse import Action, Namespace

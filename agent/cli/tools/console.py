@@ -1,7 +1,5 @@
 """`kage console`: print a sign-in link for the web console, hash a password, or run the console's server."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from argparse import Namespace

@@ -1,7 +1,5 @@
 """`kage help`: print the same usage text as `kage SUBCOMMAND --help`."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 
 from agent.cli.parser import build_parser, suggest

@@ -1,7 +1,5 @@
 """`kage iam-policy`: generate the least-privilege IAM policy that a node's role needs for a configuration."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """`kage kit list` and `show`: describe the installed recovery kits and OCF agents. No agent is needed."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import tempfile

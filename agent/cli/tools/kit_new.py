@@ -1,7 +1,5 @@
 """`kage kit new`: generate a Python package with a working recovery kit, as a template for a custom kit."""
 
-from __future__ import annotations
-
 import re
 from argparse import Namespace
 from pathlib import Path

@@ -6,8 +6,6 @@ Invariants:
 - A cancelled action leaves no process behind.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

@@ -1,7 +1,5 @@
 """The subcommands `kage agent`, `keygen`, `replay` and `version`, which need no running agent."""
 
-from __future__ import annotations
-
 import gc
 import sys
 import tomllib
@@ -85,7 +83,7 @@ def _key_file(config: Path) -> Path:
 
     try:
         configured = tomllib.loads(read_text(config))["cluster"]["key_file"]
-    except (ConfigError, ValueError, KeyError, TypeError):
+    except ConfigError, ValueError, KeyError, TypeError:
         configured = None
     return Path(configured) if isinstance(configured, str) else KEY_FILE
 

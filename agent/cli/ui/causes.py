@@ -1,7 +1,5 @@
 """Renders `health.causes` for `kage status`, and removes from a report what those entries already say."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

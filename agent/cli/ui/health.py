@@ -1,7 +1,5 @@
 """Renders the health state and its problems for `kage status` and `kage report`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from agent.api.reports import HealthReport

@@ -1,7 +1,5 @@
 """Renders the output of `kage mirror status`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Fetches the pools, load balancers and pending approvals from which `kage status` derives its warnings."""
 
-from __future__ import annotations
-
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.api.reports import StatusReport

@@ -1,7 +1,5 @@
 """Renders the free space of the filesystems for `kage status`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection
 

@@ -1,7 +1,5 @@
 """Renders the pages of `kage status` and `kage node list`, with LifeKeeper's terms and colours."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from enum import IntEnum, auto

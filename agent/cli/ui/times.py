@@ -3,8 +3,6 @@
 The accepted forms are "2h" (that long ago), "14:30", "2026-12-24" and "2026-12-24 14:30".
 """
 
-from __future__ import annotations
-
 import time
 from argparse import ArgumentTypeError
 from typing import NamedTuple

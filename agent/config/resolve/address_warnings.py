@@ -3,8 +3,6 @@
 With a mistyped address, every action and health check succeeds, but clients cannot reach the service.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from agent.config.resolve.hierarchies import HierarchyDraft

@@ -1,7 +1,5 @@
 """Validation of the [comm_path.NAME] tables, which define the cluster's nodes and their addresses."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ such as a mount point, may belong to only one resource on each node. A node's co
 that node, so no resource may move it to another node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from agent.config.errors import Clash

@@ -5,8 +5,6 @@ An existing file must keep loading, so these settings cause notes instead of err
 Invariant: a note never contains the value of a text parameter that is not declared safe.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

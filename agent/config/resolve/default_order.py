@@ -8,18 +8,15 @@ Invariants:
 - Every node derives the same order, because it covers the parameters of all nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from fnmatch import fnmatchcase
 from glob import escape
 from pathlib import PurePath
-from typing import Any, TypeVar
+from typing import Any
 
 from agent.config.resolve.resources import ResourceDraft
 
 Order = Mapping[str, Collection[str]]  # For each tag, the tags of the resources that start before it.
-T = TypeVar("T", bound=str)
 
 # A device with such a name may be on any disk.
 NAMES_OF_CONTENT = ("UUID=", "LABEL=", "/dev/disk/by-uuid/", "/dev/disk/by-label/")
@@ -47,7 +44,7 @@ def derive_order(resources: Mapping[str, ResourceDraft]) -> dict[str, list[str]]
     return {tag: order[tag][len(declared[tag]) :] for tag in resources}
 
 
-def reachable(order: Mapping[T, Collection[T]], tags: Iterable[T]) -> set[T]:
+def reachable[T: str](order: Mapping[T, Collection[T]], tags: Iterable[T]) -> set[T]:
     """Return `tags` and everything that precedes them in `order`, tolerating unknown tags and cycles."""
     found = set(tags)
     pending = list(found)

@@ -1,7 +1,5 @@
 """Rejects the settings with which a load balancer cannot forward packets."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from ipaddress import ip_address
 from typing import Any

@@ -1,7 +1,5 @@
 """Reading of a resource's `health-check` table for each node, and validation of the address that it tests."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from ipaddress import IPv4Address, IPv6Address
 

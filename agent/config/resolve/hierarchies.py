@@ -1,7 +1,5 @@
 """Validation of hierarchies, including the dependencies between their resources and their start order."""
 
-from __future__ import annotations
-
 import graphlib
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

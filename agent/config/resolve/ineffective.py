@@ -3,8 +3,6 @@
 An existing file must keep loading, so these settings cause warnings instead of errors.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 

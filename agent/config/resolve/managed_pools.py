@@ -4,8 +4,6 @@ The same table also describes the pool to a load balancer (`agent.config.schema.
 are then the pool's `nodes`, at its `port`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Annotated, Any

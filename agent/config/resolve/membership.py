@@ -5,8 +5,6 @@ checks the settings that the core does not: addresses, and heartbeat timings tha
 and new agents.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Iterator, Sequence

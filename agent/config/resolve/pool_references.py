@@ -1,7 +1,5 @@
 """Reading of the [pool.NAME] tables for load balancers, and resolution of references to pools by name."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any

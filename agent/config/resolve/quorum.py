@@ -4,8 +4,6 @@ These keys of [cluster] are checked against the nodes, [arbiter] and [fencing]. 
 so that the checks also run if another key of the table is invalid.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any

@@ -3,8 +3,6 @@
 A kit cannot validate the name itself, because kit parameters are read without the rest of the file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from agent.config.resolve.hierarchies import HierarchyDraft

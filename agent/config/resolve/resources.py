@@ -1,12 +1,10 @@
 """Validation of one resource: the keys common to all resources, and its kit's parameters for each node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from types import MappingProxyType
-from typing import Any, ClassVar, Protocol, TypeVar
+from typing import Any, ClassVar, Protocol
 
 from agent.config.model import ResourceSetup
 from agent.config.resolve.health_checks import HealthChecks, find_adaptive_checks, read_health_checks
@@ -21,7 +19,6 @@ from agent.core.ids import NodeId, Tag
 from agent.core.model import Resource, Thing
 from recovery_kits.sdk.workload import ShowsWorkload
 
-T = TypeVar("T")
 Address = IPv4Address | IPv6Address
 Network = IPv4Network | IPv6Network
 
@@ -268,7 +265,7 @@ def _check_track(table: Table, where: KeyPath, problems: Problems) -> None:
         problems.add((*where, "failover"), "a track resource always moves its hierarchy. Remove this key.")
 
 
-def _collect(query: Callable[[Any], Iterable[T]], parameters: Mapping[NodeId, Any]) -> tuple[T, ...]:
+def _collect[T](query: Callable[[Any], Iterable[T]], parameters: Mapping[NodeId, Any]) -> tuple[T, ...]:
     """Call `query` with the kit parameters of each node, and return the distinct results."""
     return tuple(
         dict.fromkeys(item for node_parameters in parameters.values() for item in query(node_parameters))

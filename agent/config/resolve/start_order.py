@@ -1,7 +1,5 @@
 """Validation of the relations between hierarchies: the keys `after`, `waits_for` and `avoid`."""
 
-from __future__ import annotations
-
 import graphlib
 from collections.abc import Iterable, Sequence
 from itertools import pairwise

@@ -3,8 +3,6 @@
 An existing file must keep loading, so these values cause warnings instead of errors.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

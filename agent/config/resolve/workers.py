@@ -6,8 +6,6 @@ voting nodes and the workers still exchange messages over the comm paths, as eac
 `agent.comm.comm`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 

@@ -3,8 +3,6 @@
 During an arbiter migration, [arbiter.former] describes the previous arbiter, and both jointly cast one vote.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Annotated, Literal

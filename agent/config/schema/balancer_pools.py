@@ -4,8 +4,6 @@ A recovery kit that needs a pool declares a parameter of the type `Pool`, and th
 the pool by name: `pool = "shop"`.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Validates the paths for which a pool's cache also serves requests with cookies."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Annotated

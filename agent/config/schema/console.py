@@ -1,7 +1,5 @@
 """The [console] table, which configures network access to the web console and its user accounts."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass

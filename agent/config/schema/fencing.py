@@ -4,8 +4,6 @@ Fencing methods are organized in levels, which are tried in order of priority. E
 for each node.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

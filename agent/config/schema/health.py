@@ -1,7 +1,5 @@
 """The [health.NAME] tables: policies that restart services that are too old, slow or large in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Annotated

@@ -4,8 +4,6 @@ The keys are those of a pool's health check (`balancer_pools.PoolTable`) without
 `expect` is a literal text, because a regular expression could block the agent's event loop for minutes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address

@@ -1,7 +1,5 @@
 """The [class.NAME] tables: request classes, which prioritize queued requests when all backends are busy."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Annotated

@@ -1,7 +1,5 @@
 """The [rule.NAME] tables, which make a load balancer answer requests itself or route them to another pool."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The [watchdog] table, and the calculation of watchdog timeouts from the cluster's heartbeat timing."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, NamedTuple

@@ -1,7 +1,5 @@
 """Conversion between milliseconds and duration strings such as "250ms", "5min", "0.5 s", "1m30s" or "7d"."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

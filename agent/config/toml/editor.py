@@ -5,8 +5,6 @@ Invariants:
   needed because tomlkit can produce incorrect TOML when dotted keys and table headers are mixed.
 """
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress

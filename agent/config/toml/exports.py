@@ -1,7 +1,5 @@
 """The grammar of NFS exports, which the `nfs` kit, its form and `kage protect --export` share."""
 
-from __future__ import annotations
-
 import re
 from ipaddress import ip_network
 

@@ -1,7 +1,5 @@
 """Line-based comparison of configuration texts, and the merge of an edit whose base has changed."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from difflib import SequenceMatcher, unified_diff
 

@@ -1,16 +1,11 @@
 """Per-node parameter overrides: a `node.NODE` subtable replaces values of its parent table for one node."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
-from typing import TypeVar
 
 from agent.config.toml.positions import KeyPath, show_key
 from agent.config.toml.reader import Table, parameters_of, read_known, reject_unknown, subtables
 from agent.config.toml.values import Problems, did_you_mean, show
 from agent.core.ids import NodeId
-
-T = TypeVar("T")
 
 
 def read_overrides(
@@ -28,7 +23,7 @@ def read_overrides(
     return overrides
 
 
-def read_for_nodes(
+def read_for_nodes[T](
     cls: type[T],
     table: Table,
     overrides: dict[str, Table],

@@ -4,8 +4,6 @@
 (headers, keys, strings, comments and brackets) and skips everything else.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 import tomllib

@@ -23,14 +23,12 @@ Recovery kits declare their parameters as follows, and the agent declares its ow
 - A kit parameter cannot have the name of a key that is common to all resources (`tables.ResourceTable`).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import MISSING, dataclass
 from types import MappingProxyType
-from typing import Any, TypeVar, get_type_hints
+from typing import Any, get_type_hints
 
 from msgspec import Meta
 
@@ -51,7 +49,6 @@ from agent.config.toml.values import (
     unwrap,
 )
 
-T = TypeVar("T")
 Table = Mapping[str, Any]
 
 
@@ -126,7 +123,7 @@ def toml_key(name: str) -> str:
     return name.removesuffix("_ms")
 
 
-def read(cls: type[T], table: Table, where: KeyPath, problems: Problems) -> T | None:
+def read[T](cls: type[T], table: Table, where: KeyPath, problems: Problems) -> T | None:
     """Convert a TOML table to an instance of `cls`, and report keys that `cls` does not declare.
 
     Errors are added to `problems`. Return None if a declared key is invalid, or is required and missing.
@@ -136,7 +133,9 @@ def read(cls: type[T], table: Table, where: KeyPath, problems: Problems) -> T | 
     return read_known(cls, table, lambda key: (*where, key), problems)
 
 
-def read_known(cls: type[T], table: Table, locate: Callable[[str], KeyPath], problems: Problems) -> T | None:
+def read_known[T](
+    cls: type[T], table: Table, locate: Callable[[str], KeyPath], problems: Problems
+) -> T | None:
     """Convert the keys of a TOML table that `cls` declares to an instance of `cls`, ignoring other keys.
 
     `locate` maps a key to its key path in the file. Errors are added to `problems`. Return None if a key is
@@ -213,7 +212,7 @@ def subtables(
     return {name: child for name, child in tables.items() if child is not None}
 
 
-def read_named(cls: type[T], document: Table, key: str, problems: Problems) -> dict[str, T | None]:
+def read_named[T](cls: type[T], document: Table, key: str, problems: Problems) -> dict[str, T | None]:
     """Convert every top-level [KEY.NAME] table to `cls`, in file order. An invalid table maps to None."""
     tables = subtables(document, key, "NAME", where=(), problems=problems)
     for name in tables:

@@ -1,7 +1,5 @@
 """Normalization of typed or pasted text, and the error of the parsers that read such text."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import NamedTuple

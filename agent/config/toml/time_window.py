@@ -1,7 +1,5 @@
 """Daily time windows, such as "22:00-06:00 Asia/Tokyo"."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from datetime import datetime, time

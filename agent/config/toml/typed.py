@@ -8,8 +8,6 @@ Invariants:
 - Names and paths are never folded if they may contain other characters than ASCII.
 """
 
-from __future__ import annotations
-
 import re
 from ipaddress import IPv4Address, IPv6Address, ip_address
 

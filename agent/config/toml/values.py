@@ -11,8 +11,6 @@ Each hint may be wrapped in `Annotated` with `msgspec.Meta` constraints, and may
 has no null, so None can only be a default.
 """
 
-from __future__ import annotations
-
 import difflib
 import json
 import math

@@ -5,8 +5,6 @@ Invariants:
 - No operation is started if it is already known that it cannot be completed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Validates and begins an operator's restart on the owner. `resources.restart` tracks its progress."""
 
-from __future__ import annotations
-
 from agent.core.authority.contract import AuthorityStatus
 from agent.core.context import NodeContext
 from agent.core.effects import Effect

@@ -3,8 +3,6 @@
 Invariant: the node that received a command responds to it exactly once, within `FORWARD_TIMEOUT_MS`.
 """
 
-from __future__ import annotations
-
 from agent.core.admin.handlers import Decision, DelegateToKit, ForwardTo, execute_command
 from agent.core.context import NodeContext
 from agent.core.effects import Answer, ControlKit, Effect, Kind, Send, Severity, notify

@@ -19,8 +19,6 @@ Invariants:
   voter list, or to end an extended lease.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

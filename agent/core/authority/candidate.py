@@ -9,8 +9,6 @@ Invariants:
   replica does not keep an owner from resuming a hierarchy that it left running itself.
 """
 
-from __future__ import annotations
-
 from agent.core.authority.election import ARBITER, Election
 from agent.core.authority.registers import after_takeover
 from agent.core.authority.state import Claim, LeaseState, Stage

@@ -5,8 +5,6 @@ Invariants, in every quorum mode:
 - The status becomes HELD only after the state that it depends on is durable.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from enum import Enum
 

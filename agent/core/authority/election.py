@@ -10,8 +10,6 @@ Invariants:
   be lost. The exception is a release while the store has failed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 

@@ -17,8 +17,6 @@ Invariants:
   extension.
 """
 
-from __future__ import annotations
-
 from agent.core.authority.election import ARBITER, Election
 from agent.core.authority.state import Claim
 from agent.core.ids import Instant, later

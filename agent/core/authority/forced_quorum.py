@@ -14,8 +14,6 @@ Invariants:
   that joins again with its old disk therefore supersedes nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 

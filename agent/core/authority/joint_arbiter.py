@@ -10,8 +10,6 @@ Invariants:
 - A register that only one arbiter stores does not count as stored by the joint arbiter.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -8,8 +8,6 @@ Invariants:
   the clock drift allowance. The owner's lease therefore expires before the voter's promise.
 """
 
-from __future__ import annotations
-
 from agent.core.authority.state import LeaseState
 from agent.core.ids import FOREVER, NEVER, Instant, NodeId, later
 from agent.core.incremental.deadlines import Deadlines

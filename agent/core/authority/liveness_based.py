@@ -8,8 +8,6 @@ Invariants:
 - The newest register wins, so all owners but one step down when a partition heals.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

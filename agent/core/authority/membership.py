@@ -7,8 +7,6 @@ Invariants:
   record has a different fingerprint and a number that is at least as high as its own.
 """
 
-from __future__ import annotations
-
 from agent.core.model import VoterList
 
 

@@ -35,8 +35,6 @@ are removed themselves. The consequences if they do not are in docs/explanation/
 "What is not guaranteed".
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from agent.core.authority import forced_quorum

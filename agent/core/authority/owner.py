@@ -10,8 +10,6 @@ Invariants:
 - A change to the register is committed once it is on disk on a majority that votes for this owner.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from agent.core.authority import extended_lease

@@ -5,8 +5,6 @@ Invariants:
 - A failed write is retried every second, because the unsaved state may include a release or a failure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from agent.core.effects import DurableState, Effect, Kind, Persist, Severity, notify

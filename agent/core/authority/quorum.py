@@ -10,8 +10,6 @@ Invariants:
   earlier one whose grants the heartbeat confirms (`standing_grants`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -7,8 +7,6 @@ out-of-service hold then wins, and otherwise the owner with the higher priority.
 result.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from agent.core.enums import Trust

@@ -15,8 +15,6 @@ host bind its replacement like forgotten promises, and the replaced host can mak
 the other nodes has the new list.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from agent.core.authority.election import ARBITER, Election, ElectionContext

@@ -6,8 +6,6 @@ heartbeat therefore names the oldest revision whose grants to the receiver all s
 Invariant: every vote for a peer, in any report from that revision on, is also in the latest report.
 """
 
-from __future__ import annotations
-
 from agent.core.ids import NodeId
 from agent.core.messages import Report, VoteRecord
 

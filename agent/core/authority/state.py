@@ -3,8 +3,6 @@
 These classes are part of `NodeState`, so their field names and enum values are stored in the journal.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import Enum
 

@@ -7,8 +7,6 @@ Invariants:
 - A reply that grants a vote is sent only once the vote is on disk, and only if it is still the latest vote.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from agent.core.authority import candidate as campaign

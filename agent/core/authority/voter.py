@@ -14,8 +14,6 @@ Invariants, for each hierarchy:
   promise duration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -10,8 +10,6 @@ Invariants:
 - Any other event is processed after the waiting events, and no deadline of the core passes while they wait.
 """
 
-from __future__ import annotations
-
 from agent.core.effects import Effect
 from agent.core.events import (
     ActionFinished,

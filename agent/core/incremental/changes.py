@@ -6,8 +6,6 @@ Invariants:
 - `shared_inputs` contains all state outside a hierarchy that its rules read and that a listed event changes.
 """
 
-from __future__ import annotations
-
 from agent.core.context import NodeContext
 from agent.core.events import (
     ActionFinished,

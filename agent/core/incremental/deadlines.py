@@ -10,8 +10,6 @@ Invariants:
 - Hierarchies that `waits_for` or `avoid` connect read each other's state, so they share their triggers.
 """
 
-from __future__ import annotations
-
 from agent.core.ids import FOREVER, NEVER, HierarchyId, Instant
 from agent.core.model import Hierarchy
 

@@ -1,7 +1,5 @@
 """Adoption of a hierarchy after an agent restart, when the checks do not confirm that every resource runs."""
 
-from __future__ import annotations
-
 from agent.core.context import NodeContext
 from agent.core.effects import CancelAction, Effect
 from agent.core.enums import Action

@@ -1,7 +1,5 @@
 """Derives the core's active conditions from its state. The core emits their events where they occur."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from agent.core import peer_versions

@@ -17,8 +17,6 @@ Invariants:
   service. Otherwise a passed check makes the resource a suspected stray (`policy.strays`).
 """
 
-from __future__ import annotations
-
 from agent.core.context import NodeContext
 from agent.core.effects import CheckGate, Effect
 from agent.core.enums import RUNS, Action

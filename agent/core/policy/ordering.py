@@ -11,8 +11,6 @@ Invariants:
   a failure or a loss of authority never waits.
 """
 
-from __future__ import annotations
-
 from agent.core.context import NodeContext
 from agent.core.effects import Effect, Kind, Severity
 from agent.core.enums import PeerStanding, Phase, Reason, ResourceState

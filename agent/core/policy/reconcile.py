@@ -7,8 +7,6 @@ Invariants:
 - Authority is released only when every resource is known to be stopped.
 """
 
-from __future__ import annotations
-
 from agent.core.authority.contract import AuthorityStatus
 from agent.core.context import NodeContext
 from agent.core.effects import Effect, FenceMyself, Kind, Severity, notify

@@ -20,8 +20,6 @@ Invariants:
   maintenance: that takeover waits for the sweeps of the other standbys, within the same limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from agent.core.authority.contract import AuthorityStatus

@@ -8,8 +8,6 @@ Invariants:
 - Counting changes no state and schedules no deadline, so any caller may count at any time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from enum import Enum

@@ -16,8 +16,6 @@ Invariants:
   it, with a script that has since been deleted.
 """
 
-from __future__ import annotations
-
 from agent.core.effects import Effect, Kind, Severity
 from agent.core.enums import REMOVALS, Action, Fault, Outcome
 from agent.core.events import ActionFinished

@@ -17,8 +17,6 @@ Invariants:
 - Probing changes nothing.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import chain

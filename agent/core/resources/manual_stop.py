@@ -6,8 +6,6 @@ Invariants:
   is started again on any node.
 """
 
-from __future__ import annotations
-
 from agent.core.ids import Tag
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Goal

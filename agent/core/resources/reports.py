@@ -1,7 +1,5 @@
 """Derives the state of each resource (ISP, ISU, OSU, OSF or unknown) that peers and operators see."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from agent.core.enums import REMOVALS, Action, ResourceState

@@ -9,8 +9,6 @@ Invariants:
 - The restart of a resource does not start a dependent that an operator has stopped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 

@@ -25,8 +25,6 @@ Invariants:
 - A sweep stops its resources in reverse dependency order, and tries each of them once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from agent.core.effects import CancelAction, CheckGate, Effect, Kind, Severity

@@ -1,7 +1,5 @@
 """Formats durations for messages. `agent.config.toml.durations` has their exact spelling in TOML."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _UNITS_S: Final = (("d", 86_400), ("h", 3_600), ("min", 60), ("s", 1))

@@ -1,7 +1,5 @@
 """The spelling of `kage quorum force`, kept apart from its rules so that `kage status` need not load them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 

@@ -4,8 +4,6 @@ The core needs these texts for responses and for older peers, but cannot read th
 keeps the two equal.
 """
 
-from __future__ import annotations
-
 from agent.core.messages import MAX_REASON_LENGTH, shorten_reason
 from agent.core.text.phrases import Phrase, map_values
 

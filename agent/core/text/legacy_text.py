@@ -8,8 +8,6 @@ Invariants:
 - The strings in this module are frozen: they are those of the releases, and do not follow the catalogue.
 """
 
-from __future__ import annotations
-
 from agent.core.enums import GROWTH_REASON
 
 

@@ -10,8 +10,6 @@ Invariants:
 - A reason whose author has not separated its output counts as output altogether (`separate_output`).
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from agent.core.text.phrases import Phrase, Text, message

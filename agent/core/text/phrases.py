@@ -3,8 +3,6 @@
 A `Phrase` is plain JSON, so an agent of any version can store and forward it without knowing the text.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, NewType
 

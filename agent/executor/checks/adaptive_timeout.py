@@ -10,8 +10,6 @@ Invariants:
 - At most three requests are open, and none outlives the task that runs the checks.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

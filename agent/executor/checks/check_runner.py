@@ -3,8 +3,6 @@
 Invariant: a check that raises an exception or times out yields an uncertain finding, which blocks no change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable

@@ -15,8 +15,6 @@ Invariants:
 - However many checks are due at once, the event loop can serve heartbeats between the starts of any two.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

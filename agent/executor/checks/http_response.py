@@ -3,8 +3,6 @@
 The parser accepts malformed headers and chunks, which h11 rejects, because a failed check restarts a service.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

@@ -6,8 +6,6 @@ Invariants:
 - Progress prolongs such a restart under the same rules as a start by the agent (`agent.executor.overtime`).
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The evidence that a server answers other clients while its health check waits."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque
@@ -56,6 +54,6 @@ class OtherClients:
                 return True
             if self._open_requests and self._closed.has_answered(*query):
                 self._answered_at_s = time.monotonic()
-        except (OSError, RuntimeError):  # Without evidence, the usual timeout applies.
+        except OSError, RuntimeError:  # Without evidence, the usual timeout applies.
             return False
         return time.monotonic() - self._answered_at_s < within_s

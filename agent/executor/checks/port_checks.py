@@ -1,7 +1,5 @@
 """Tests whether the TCP port of a service is open. The synchronous functions start their own event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket
@@ -24,7 +22,7 @@ async def find_port_state(host: str, port: int, timeout_s: float) -> PortState:
     """Send one SYN to a port of the IP address `host`, and return what its answer shows."""
     try:
         await _send_syn(host, port, timeout_s)
-    except (PortRejectedError, TimeoutError):
+    except PortRejectedError, TimeoutError:
         return PortState.FILTERED
     except ConnectionRefusedError:
         return PortState.CLOSED

@@ -7,8 +7,6 @@ Invariants:
   untrusted certificate, because a restart or a failover would not replace it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

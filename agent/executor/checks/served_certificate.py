@@ -1,7 +1,5 @@
 """The expiry date of the certificate that a server presents to a health check which does not verify it."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from datetime import datetime

@@ -8,8 +8,6 @@ Invariants:
 - A slow check of a resource whose last check has passed raises no condition.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from agent.core.effects import Kind, StartAction

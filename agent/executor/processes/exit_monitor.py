@@ -11,8 +11,6 @@ Invariants:
 - An exit whose cause is unknown counts as a normal exit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import errno

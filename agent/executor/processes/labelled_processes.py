@@ -4,8 +4,6 @@ Invariant: the process table is scanned only after a start, an adoption or the e
 process. An idle agent scans nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Mapping

@@ -9,8 +9,6 @@ Invariants:
 - An exit is reported once, even if the process remains a zombie.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import logging

@@ -1,7 +1,5 @@
 """Records the processes that the stop of a hierarchy has terminated, in one event for the whole stop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 from agent.core.context import NodeContext

@@ -1,7 +1,5 @@
 """Measures the CPU time, memory use and quick check duration of the hierarchies on this node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 

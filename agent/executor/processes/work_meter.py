@@ -1,7 +1,5 @@
 """Measures the CPU time and the disk I/O of an application's processes between two samples."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection
 from contextlib import suppress

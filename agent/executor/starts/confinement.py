@@ -3,8 +3,6 @@
 A policy confines a server when systemd starts it. A child of the agent stays in the agent's own domain.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from agent.config.model import Config

@@ -8,8 +8,6 @@ Invariants:
 - A path is exempt from the check only if the hierarchy lists it in `unverified_paths`.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Collection, Iterable, Iterator, Mapping

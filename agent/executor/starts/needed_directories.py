@@ -4,8 +4,6 @@ A kit creates such a directory only with the rights of the application's user
 (`agent.system.files.user_paths`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Collection

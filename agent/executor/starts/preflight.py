@@ -3,8 +3,6 @@
 Invariant: the checks change nothing on the host.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -179,7 +177,7 @@ async def find_alias_conflicts(
     This detects aliases that only the host can resolve, such as two paths to one device.
     """
     objects_by_tag = dict(
-        zip(kits, await asyncio.gather(*map(_managed_objects, kits, kits.values())), strict=True)
+        zip(kits, await asyncio.gather(*map(_managed_objects, kits, kits.values(), strict=True)), strict=True)
     )
     holders, found = dict[Thing, Tag](), list[tuple[Tag, Finding]]()
     for tag in sorted(kits, key=lambda other: other in tags):  # Existing resources claim their objects first.
@@ -231,7 +229,7 @@ async def _managed_objects(tag: Tag, kit: Kit[Any]) -> Sequence[Thing]:
     try:
         async with asyncio.timeout(CHECK_TIMEOUT_S):
             return await kit.touches_here()
-    except (KitError, TimeoutError):
+    except KitError, TimeoutError:
         return ()
     except (Exception, SystemExit) as error:  # noqa: BLE001 (a kit must not end the agent)
         _log.warning(

@@ -7,8 +7,6 @@ Invariants:
 - A blocked start has an unknown result, so it is retried and causes no failover.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Relates the resources of a configuration to their units' start guards, which outlive them."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import NamedTuple

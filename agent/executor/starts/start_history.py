@@ -4,8 +4,6 @@ The event log is the source, because it is persistent, and every node has a repl
 A lost log only means that the default start timeouts apply.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from agent.core.enums import Action, Outcome

@@ -4,8 +4,6 @@ Invariant: a kit's check may fail while an application is still starting. The ap
 gone only if it was known to run, and its check then fails repeatedly while it has no process.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

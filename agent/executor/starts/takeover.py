@@ -6,8 +6,6 @@ Invariants:
 - Only `kage ready` and `kage check` report these findings. They never block a configuration or a failover.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
@@ -15,7 +13,7 @@ from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from agent.api.reports.readiness_checks import CheckId
 from agent.core.ids import Tag
@@ -43,8 +41,6 @@ _MAX_DISK_CALLS = 4
 _MAX_KEY_BYTES = 1 << 16
 # The arguments are pairs of a test(1) operator and a path. The script prints one word for each pair.
 _ACCESS_SCRIPT = 'while [ $# -gt 0 ]; do if test "$1" "$2"; then echo yes; else echo no; fi; shift 2; done'
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -196,7 +192,7 @@ class TakeoverVerifier:
             if fault
         ]
 
-    async def _in_thread(self, work: Callable[[], T]) -> T:
+    async def _in_thread[T](self, work: Callable[[], T]) -> T:
         async with self._slots:
             return await self._disk.run(work)
 

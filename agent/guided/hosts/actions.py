@@ -5,8 +5,6 @@ Invariants:
 - A unit is guarded before it is enabled or loses its data, and until its data is back.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Measures an application's directories in bounded time. The functions block."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Runs `kage` in a transient systemd unit, which outlives its caller and this agent. The functions block."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 

@@ -7,8 +7,6 @@ Invariants:
 - No unprivileged user's link is followed (`agent.system.files.user_paths`).
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

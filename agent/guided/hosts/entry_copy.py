@@ -5,8 +5,6 @@ Invariants:
 - A copy gets the owner and the mode of the file that was read, and is private until its content is complete.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -8,8 +8,6 @@ Invariants:
 - No command is started while another of the console's is running on this host.
 """
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import threading

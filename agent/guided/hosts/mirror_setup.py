@@ -1,7 +1,5 @@
 """Inspects the disk of a new mirror, and configures mdadm for it. The functions block."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Stores the `HostRecord` of each hierarchy in the state directory. The functions block."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

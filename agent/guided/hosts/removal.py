@@ -5,8 +5,6 @@ Invariants:
   on disk, and no other unit pulls it in.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads the record that a guided command has written for the console."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from agent.api.reports.run_record import RunRecord

@@ -5,8 +5,6 @@ Invariants:
 - No request changes a unit that the node's active configuration manages, or reverts a directory that it does.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import cast

@@ -1,7 +1,5 @@
 """Runs programs on the local host, and queries and changes its systemd units. The functions block."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -12,8 +12,6 @@ Invariants:
   its copy has changed since. Whatever an earlier run has left in the target is therefore never trusted.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -5,8 +5,6 @@ Invariants:
 - `walk` holds the entries of only one directory, and `measure` remembers only the files with hard links.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -10,8 +10,6 @@ Invariants:
 - A merge moves all files or none. A journal of SQLite, for example, would damage the live database.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

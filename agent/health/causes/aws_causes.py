@@ -4,8 +4,6 @@ Each node classifies its failed calls by their error codes. A symptom belongs to
 same node has it, and if the symptom concerns the arbiter or the check of AWS access, or quotes the error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from agent.api.lookup import find_label

@@ -1,7 +1,5 @@
 """Renders the entries of `health.causes` in the operator's language."""
 
-from __future__ import annotations
-
 import re
 
 from agent.api.reports import CauseEntry, Statement

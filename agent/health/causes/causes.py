@@ -8,8 +8,6 @@ Invariants:
 - Every problem, and every headline or reason that lowers the health state, belongs to exactly one entry.
 """
 
-from __future__ import annotations
-
 from itertools import zip_longest
 
 from msgspec.structs import replace

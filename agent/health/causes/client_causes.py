@@ -1,7 +1,5 @@
 """Explains the symptoms of services that run, but fail their clients: dead backends and blocked addresses."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from agent.api.lookup import find_label

@@ -3,8 +3,6 @@
 Such a resource has not failed, so the cluster restarts nothing, and no advice includes a retry.
 """
 
-from __future__ import annotations
-
 from agent.api.lookup import find_label
 from agent.api.reports import Advice, HierarchyView, Statement, StatusReport, Values, causes
 from agent.api.reports.causes import Cause

@@ -1,7 +1,5 @@
 """Explains the symptoms of voters that are missing: absent nodes and an unavailable arbiter."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from agent.api.reports import Advice, HierarchyView, NodeView, Saying, StatusReport

@@ -1,7 +1,5 @@
 """Explains the symptoms of failed resources, and of starts that wait, with the nodes' diagnoses."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 

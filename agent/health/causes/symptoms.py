@@ -7,8 +7,6 @@ Invariants:
 - A fault is given as the cause of an outage, or of a missing standby, only if it has claimed that symptom.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence
 
 from msgspec.structs import replace

@@ -7,8 +7,6 @@ Invariants:
 - Secrets must be masked before the findings are passed in, because quotations are cut here.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ Invariants:
 - Every text is masked as soon as it has been read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -7,8 +7,6 @@ Invariants:
 - A line from before the period is never returned.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Collection, Iterable, Sequence

@@ -9,8 +9,6 @@ Invariants:
 - The monitor sleeps while no resource is starting or has a fault.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

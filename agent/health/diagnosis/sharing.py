@@ -6,8 +6,6 @@ Invariants:
 - Nothing is sent while a node has no causes, and its peers know that.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from agent.api.reports.causes import Cause

@@ -4,8 +4,6 @@ The `agent-started` event records since when no agent had been running, and the 
 `peer-left` events refine that time. The runs are the same for every hierarchy, so they are derived once.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Collection, Generator, Iterator, Mapping, Sequence

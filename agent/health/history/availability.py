@@ -9,8 +9,6 @@ Invariants:
 - Probes and stalls only turn uptime into an outage, so they never shorten one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, dropwhile, groupby
 from math import inf

@@ -1,7 +1,5 @@
 """Builds the timeline of a failover, switchover or start from the event log of the node that took over."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Generator, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Renders timed steps as an SVG Gantt chart. Measured bars are solid, and planned bars are hollow."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from html import escape

@@ -7,8 +7,6 @@ Invariants:
 - The result uses only phrases that the previous release can render, because any voter may repeat the page.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -3,8 +3,6 @@
 The kind follows from the IDs in a cause's phrase, so the incidents that earlier releases stored have one too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from enum import IntEnum
 from typing import Any, NamedTuple

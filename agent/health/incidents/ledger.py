@@ -7,8 +7,6 @@ Invariants:
 - Nodes that know the same past choose the same number, so both sides of a partition use one ID.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """Translates the service state and the health problems into how long each subject may stay as it is."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum, auto
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Extracts from the cluster's events what a status report cannot show: brief failures and intentions."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable
 from typing import NamedTuple

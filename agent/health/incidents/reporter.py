@@ -6,8 +6,6 @@ Invariants:
 - The task builds no report unless a destination receives incidents.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

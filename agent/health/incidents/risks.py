@@ -1,7 +1,5 @@
 """Finds the faults with which one more failure may stop a running hierarchy, whatever its standbys report."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from agent.api.reports import HierarchyView, StatusReport

@@ -1,7 +1,5 @@
 """The sentences that open and resolve an incident. Each is complete alone, and ends with the cause."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from agent.api.reports.readiness_checks import CheckId

@@ -15,8 +15,6 @@ Invariants:
 - A fault keeps its ID even if a peer that cannot see it resolves the incident too early.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ Invariants:
 - A filesystem that does not respond hides no other one, and is tried less and less often.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -10,8 +10,6 @@ Invariants:
 - A filesystem with several mount points on one node is measured and shown once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

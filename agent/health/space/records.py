@@ -1,7 +1,5 @@
 """The record of a filesystem that the voters share, and the course of its warning. There is no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """The description of a mock account, from which its AWS resources and its network are built."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from ipaddress import IPv4Interface, IPv4Network

@@ -3,8 +3,6 @@
 The process runs in the VPC's network namespace and its client does not, so they share a Unix socket.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import pickle
@@ -67,7 +65,7 @@ class Cloud:
         """Return whether the process serves the account."""
         try:
             self.states()
-        except (FileNotFoundError, ConnectionError):
+        except FileNotFoundError, ConnectionError:
             return False
         return True
 

@@ -1,7 +1,5 @@
 """The check that the packages of the extra `mock` are installed."""
 
-from __future__ import annotations
-
 from importlib import metadata
 
 from agent.mock.errors import MockError

@@ -4,8 +4,6 @@ The account has every ID that the configuration or the user's policy names. Othe
 so they are the same in every run.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The user's own IAM policy: its validation, and the IDs that the mock account adopts from it."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

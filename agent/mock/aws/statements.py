@@ -1,7 +1,5 @@
 """Evaluation of one statement of an IAM policy."""
 
-from __future__ import annotations
-
 import operator
 import re
 from collections.abc import Callable, Mapping, Sequence

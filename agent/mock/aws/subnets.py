@@ -1,7 +1,5 @@
 """The choice of subnets and CIDR blocks for a VPC of which a configuration names only some addresses."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, collapse_addresses
 

@@ -1,7 +1,5 @@
 """The running hosts, network and mock account of `kage demo FILE`."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import time
@@ -9,7 +7,6 @@ import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import TypeVar
 
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
@@ -36,8 +33,6 @@ POLL_INTERVAL_S = 0.2
 START_TIMEOUT_S = 300.0  # This is generous, because a slow host must not fail the demo.
 _HOSTS_FILE = Path("/etc/hosts")
 _CLOUD = DIRECTORY / ".cloud"
-
-T = TypeVar("T")
 
 
 class Node:
@@ -178,7 +173,7 @@ class MockCluster:
             log = last_lines(self._cloud_process.log.read_bytes())
             raise MockError(f"the mock account has stopped. Its log ends with:\n{log}")
 
-    def wait_for(self, description: str, poll: Callable[[], T | None]) -> T:
+    def wait_for[T](self, description: str, poll: Callable[[], T | None]) -> T:
         """Call `poll` until its result is true, and return the result. An agent may be down meanwhile."""
         deadline = time.monotonic() + START_TIMEOUT_S
         while time.monotonic() < deadline:

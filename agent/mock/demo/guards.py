@@ -1,7 +1,5 @@
 """The conditions under which `kage demo FILE` refuses to start."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 
@@ -27,7 +25,7 @@ def require_no_cluster_node(config: Config) -> None:
     for path, sign in signs.items():
         try:
             path.lstat()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             continue
         except PermissionError as error:
             raise MockError(f"this host may have {sign}: {path} cannot be examined", remedy) from error

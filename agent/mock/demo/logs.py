@@ -1,7 +1,5 @@
 """Reads the logs that the user's applications have written on a node of the demo."""
 
-from __future__ import annotations
-
 import stat
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Waits for a state of the demo's cluster, and collects the evidence of a step that fails."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The result of `kage demo FILE`, which `--json` prints."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

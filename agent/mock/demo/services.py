@@ -1,7 +1,5 @@
 """Observes a hierarchy from outside its agents: the processes of its scripts, and a client's connections."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from ipaddress import ip_address, ip_network

@@ -1,7 +1,5 @@
 """Derives the configuration of the demo's agents from the user's, and lists what it leaves untested."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path

@@ -4,8 +4,6 @@ A step passes when every hierarchy is in service on one node, its routes lead th
 address, and the user's test succeeds. The first step that fails ends the run.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -5,8 +5,6 @@ Invariants:
   Neither the agent nor its guardian opens /proc/sysrq-trigger, the kernel log or a watchdog device.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

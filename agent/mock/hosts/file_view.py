@@ -6,8 +6,6 @@ Invariants:
   that has the same entries.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress

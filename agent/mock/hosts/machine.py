@@ -7,8 +7,6 @@ Invariants:
   its standard input closes, so all machines disappear when their creator exits, even after `kill -9`.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess
@@ -284,7 +282,7 @@ def children(pid: int) -> list[int]:
     """Return the host pids of a process's children, or an empty list if the process no longer exists."""
     try:
         return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return []
 
 

@@ -5,8 +5,6 @@ change replaces the whole rule set atomically, so the rules always match `Networ
 IMDS, because on EC2 the hypervisor serves it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

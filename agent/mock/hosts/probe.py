@@ -4,8 +4,6 @@ It connects repeatedly, and prints the monotonic time of each success. With the 
 host has the address, for which a refused connection is a success.
 """
 
-from __future__ import annotations
-
 import socket
 import sys
 import time

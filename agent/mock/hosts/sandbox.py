@@ -10,8 +10,6 @@ Invariants:
 - All files of the machines are in the VPC's tmpfs, which the kernel frees with the last process.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import site

@@ -1,7 +1,5 @@
 """Recognizes a port that serves only other resources on its node, such as a database on localhost."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from ipaddress import IPv6Address, ip_address

@@ -14,8 +14,6 @@ Invariants:
 - A local port is only shown differently. It stays unverified, and is probed like any other.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace

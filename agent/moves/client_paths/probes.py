@@ -1,7 +1,5 @@
 """Tests a resource once at a virtual address."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -12,8 +12,6 @@ Invariants:
   failed a trial and is therefore not ready.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Mapping

@@ -1,7 +1,5 @@
 """Derives from the configuration at which addresses and ports clients reach the resources of a hierarchy."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import NamedTuple
 

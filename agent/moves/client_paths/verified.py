@@ -3,8 +3,6 @@
 They are not part of the core's durable state, because a node that cannot write that state stops voting.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from pathlib import Path

@@ -8,8 +8,6 @@ Invariants:
 - Until the stored records have been read, every start waits, and no stop does.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace

@@ -8,8 +8,6 @@ Invariants:
 - No two holders share a subject, and a holder of `EVERYTHING` is the only one.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

@@ -10,8 +10,6 @@ Invariants:
 - Nothing is sent, written or polled once all records have ended and every peer has them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterable

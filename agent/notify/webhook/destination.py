@@ -1,7 +1,5 @@
 """A notification destination that posts JSON over HTTP, in the agent's own format or in that of a vendor."""
 
-from __future__ import annotations
-
 import hmac
 import http.client
 from collections.abc import Callable

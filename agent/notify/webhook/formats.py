@@ -6,8 +6,6 @@ Invariants:
 - Only an open incident leaves an alert open in PagerDuty.
 """
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Iterator

@@ -10,8 +10,6 @@ Invariants:
 - A backend is idle only according to statistics that were read after its sessions were diverted.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import Enum
 

@@ -1,7 +1,5 @@
 """The types that the gateways of a self-balancing load balancer share with each other and the agent."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import msgspec

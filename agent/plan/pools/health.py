@@ -8,8 +8,6 @@ Invariants:
   elsewhere, for example in a database that all nodes share.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum

@@ -1,7 +1,5 @@
 """The maintenance period of a pool, which both its desired state and its status report contain."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

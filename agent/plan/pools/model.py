@@ -1,7 +1,5 @@
 """The configuration of a managed pool, and the reported state of the nodes that can run its instances."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum

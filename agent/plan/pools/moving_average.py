@@ -4,8 +4,6 @@ Source: HAProxy 2.6, `stream_update_time_stats`. The average is an arithmetic me
 and after that an exponential moving average in which each new request has a weight of 1/512.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 _WINDOW = 512

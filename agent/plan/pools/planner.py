@@ -10,8 +10,6 @@ Invariants:
 - Unknown values cause no change: an unknown load is neither high nor low.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

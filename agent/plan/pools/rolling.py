@@ -11,8 +11,6 @@ Invariants:
 - All progress is stored in `PoolState`, so the next coordinator can resume the update.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 

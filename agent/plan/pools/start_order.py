@@ -4,8 +4,6 @@ A hierarchy or pool starts once everything in its `after` list is in service, an
 load balancer stops as late as this allows, so that clients get its error page in the meantime.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import msgspec

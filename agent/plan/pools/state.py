@@ -1,7 +1,5 @@
 """The replicated desired state of a managed pool: instance placement and operator overrides."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 from enum import Enum

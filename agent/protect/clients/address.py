@@ -1,7 +1,5 @@
 """Chooses the virtual IP address of a protected service, and plans its `ip` and `route` resources."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial

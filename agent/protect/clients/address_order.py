@@ -10,8 +10,6 @@ Invariants:
   already started the unit.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Asks a node whether the units of a hierarchy listen at its virtual IP address, and words the answer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial

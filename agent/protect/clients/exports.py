@@ -7,8 +7,6 @@ Invariants:
 - A host's own NFS server is never stopped. Its clients could lose cached writes unless they unmount first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 

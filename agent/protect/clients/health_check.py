@@ -5,8 +5,6 @@ Invariants:
 - The check changes only while the unit runs, so that its owner can try it first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Plans the `link` resource with which a service fails over when its owner loses the clients' interface."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from pathlib import Path

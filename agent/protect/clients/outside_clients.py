@@ -4,8 +4,6 @@ Invariant: deleting one of these resources changes nothing in AWS. After a rollb
 entry point that led to the node with the service still does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections.abc import Sequence

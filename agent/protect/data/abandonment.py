@@ -5,8 +5,6 @@ Invariants:
 - If the service has continued without the move's node, no directory that has files is replaced.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Plans the backup schedule for `--backup-every` and `--copy-backups-to`."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Handles a mirror that is mounted with `context=`, which hides the SELinux labels of the moved files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from agent.guided.hosts.tree_scan import scan

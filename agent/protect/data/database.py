@@ -4,8 +4,6 @@ A *standalone* server is started by its kit, directly on the mirror. That layout
 that is a mount point, and a move that release 0.3.0 has begun and recorded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping, Sequence

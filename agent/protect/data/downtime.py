@@ -1,7 +1,5 @@
 """Estimates the downtime of a service whose directories `kage protect` or `kage unprotect` copies."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from pathlib import Path
 

@@ -12,12 +12,9 @@ Invariants:
   mirror cannot be mounted without starting the units.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from agent.api.errors import ApiError
 from agent.api.reports import AnswerReport, HierarchyView
@@ -50,8 +47,6 @@ from agent.terminal.waiting.polling import pending
 
 MAINTENANCE_MS = 7 * 24 * 3_600_000  # The cluster renews it for as long as the units are stopped.
 MAINTENANCE_REASON = "kage protect is adding a data directory"
-
-_Cluster = TypeVar("_Cluster", bound=BaseCluster)
 
 
 def plan(cluster: Cluster) -> Plan | None:
@@ -88,13 +83,13 @@ class _ManagedMigration(Migration):
         super()._save(is_copied=is_copied, is_sealed=is_sealed)
 
 
-class Growth(Generic[_Cluster]):
+class Growth[C: BaseCluster]:
     """The addition of directories to one hierarchy, and its progress in this run.
 
     Planning and moving need a `Cluster`, which has the options of `kage protect`. Abandoning does not.
     """
 
-    def __init__(self, cluster: _Cluster, journal: Journal) -> None:
+    def __init__(self, cluster: C, journal: Journal) -> None:
         self._cluster, self._application = cluster, journal.application
         self._name = name = journal.application.name
         self._migration = _ManagedMigration(cluster, journal, self._begin_downtime)

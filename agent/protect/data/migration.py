@@ -15,8 +15,6 @@ Invariants:
   and neither the downtime nor the way back waits for an agent.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

@@ -13,8 +13,6 @@ Invariants:
 - Only SIGKILL can interrupt the restart of the original, or the hand-over that begins with its retirement.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

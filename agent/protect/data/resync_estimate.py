@@ -1,7 +1,5 @@
 """Notes on the duration of a mirror's resyncs, for `kage protect` and `kage doctor`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import closing

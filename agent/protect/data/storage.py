@@ -5,8 +5,6 @@ Invariants:
   operator has confirmed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Sequence

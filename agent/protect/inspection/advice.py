@@ -3,8 +3,6 @@
 The notes change no plan, so a host that cannot be inspected only yields fewer of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import filecmp
 import os

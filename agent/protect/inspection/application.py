@@ -1,7 +1,5 @@
 """Describes the units and directories that `kage protect` adds to a hierarchy, and renders their tables."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -5,8 +5,6 @@ Invariants:
 - A unit that the cluster already manages is never part of an application, and is never stopped for one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import count
 from pathlib import Path

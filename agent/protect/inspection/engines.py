@@ -1,7 +1,5 @@
 """Finds a database server that systemd runs, and describes what differs between the database products."""
 
-from __future__ import annotations
-
 import os
 import re
 import stat

@@ -1,7 +1,5 @@
 """Reads from systemd which units belong together, and in which order they start."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from graphlib import TopologicalSorter
 

@@ -1,7 +1,5 @@
 """Refuses to replicate data that an unguarded job names on some node."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path

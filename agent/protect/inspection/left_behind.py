@@ -1,7 +1,5 @@
 """Refuses to protect an application whose data would stay behind, unless the operator accepts that."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Verifies on every node what the protection of an application will depend on. It changes nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from itertools import islice

@@ -5,8 +5,6 @@ Invariants:
 - The time of the last change decides nothing, because a fresh installation is newer than the real data.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 

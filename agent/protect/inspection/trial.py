@@ -1,7 +1,5 @@
 """Mounts, starts and checks an application before the cluster manages it, with the cluster's own kits."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Sequence

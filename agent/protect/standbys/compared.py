@@ -3,8 +3,6 @@
 The other files that the application was seen to use go into the hierarchy's stored observation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable, Sequence

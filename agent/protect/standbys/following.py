@@ -5,8 +5,6 @@ Invariants:
 - Only `--no-follow` turns it off.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

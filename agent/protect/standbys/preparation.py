@@ -6,8 +6,6 @@ Invariants:
 - A failed comparison or copy yields a note, and never interrupts or rolls back the protection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 

@@ -6,8 +6,6 @@ Invariants:
 - An unattended run needs `--yes`. Otherwise, it prints a note.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

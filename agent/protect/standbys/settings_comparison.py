@@ -7,8 +7,6 @@ Invariants:
 - A standby's certificates and keys are either all chosen or none, because they must match each other.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

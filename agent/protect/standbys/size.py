@@ -1,7 +1,5 @@
 """Counts the files that the standbys would compare, before `kage protect` stops anything."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 

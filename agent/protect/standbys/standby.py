@@ -1,7 +1,5 @@
 """Describes where a standby keeps its originals."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path

@@ -6,8 +6,6 @@ Invariants:
 - The switchover is a drill, so the agents return the service if this process ends early.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path

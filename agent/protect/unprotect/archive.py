@@ -6,8 +6,6 @@ Invariants:
 - The configuration is moved before the votes, so no agent starts with one and without the other.
 """
 
-from __future__ import annotations
-
 import shutil
 import time
 import tomllib
@@ -102,5 +100,5 @@ def _read(config: Path) -> dict[str, Any]:
     """Return the values of a configuration file, or none if it is missing or is not TOML."""
     try:
         return tomllib.loads(decode_text(config.read_bytes(), "strict"))
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return {}

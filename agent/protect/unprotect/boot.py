@@ -1,7 +1,5 @@
 """Starts and enables a returned service and its addresses on the node that keeps them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import ip_interface

@@ -3,8 +3,6 @@
 A hierarchy that runs on another node is claimed by the command that this run starts there.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 from agent.api.reports.operation_record import UNPROTECT

@@ -1,7 +1,5 @@
 """The entry points of `kage unprotect` and `kage cluster destroy`."""
 
-from __future__ import annotations
-
 import shlex
 import signal
 from collections.abc import Callable, Iterator

@@ -6,8 +6,6 @@ Invariants:
 - The last pass begins only when no other process has the mirror's files open for writing (`writers`).
 """
 
-from __future__ import annotations
-
 import glob
 import os
 import shutil

@@ -5,8 +5,6 @@ Invariants:
   vote for one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from functools import partial

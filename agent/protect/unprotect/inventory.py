@@ -1,7 +1,5 @@
 """Determines what systemd needs in order to run a hierarchy without the cluster, or why it cannot."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator
 from pathlib import Path

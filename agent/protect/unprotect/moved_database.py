@@ -1,7 +1,5 @@
 """Finds the unit and the paths of a database that `kage protect` has moved to /mnt, as release 0.3.0 did."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The options of `kage unprotect` and `kage cluster destroy`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from agent.guided.options import NodeOptions

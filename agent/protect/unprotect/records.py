@@ -9,8 +9,6 @@ Invariants:
   deletion of the hierarchy has overtaken therefore never starts the service on stale data.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

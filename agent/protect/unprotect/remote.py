@@ -1,7 +1,5 @@
 """Has another node's agent run `kage unprotect` or `kage cluster destroy --this-node`."""
 
-from __future__ import annotations
-
 import secrets
 from contextlib import suppress
 

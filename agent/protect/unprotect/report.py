@@ -1,7 +1,5 @@
 """The result of `kage unprotect` and `kage cluster destroy`, which is also their last line of JSON."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 

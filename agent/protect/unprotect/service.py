@@ -1,7 +1,5 @@
 """Plans the return of one service to systemd, according to this node's role and the progress so far."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

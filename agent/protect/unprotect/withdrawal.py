@@ -8,8 +8,6 @@ Invariants:
 - After a failure that certainly precedes the deletion, the cluster runs the service again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from pathlib import Path
 
@@ -67,7 +65,7 @@ class Withdrawal:
                 self._stop_with_units()
             else:
                 self._stop_without_units()
-        except (StepError, HostError, OSError, ApiError, KeyboardInterrupt):
+        except StepError, HostError, OSError, ApiError, KeyboardInterrupt:
             self._roll_back(restart=was_running)
             raise
         receipt = self._handover.receipt
@@ -78,7 +76,7 @@ class Withdrawal:
             except RejectedError:
                 self._roll_back(restart=was_running)
                 raise
-            except (ApiError, StepError):
+            except ApiError, StepError:
                 if not self._is_deleted():
                     hint = f"run `kage unprotect {self._name}` again on {self._cluster.me}"
                     print_error(f"{self._name} is out of service, and does not start at boot", hint)

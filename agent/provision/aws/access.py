@@ -5,8 +5,6 @@ Invariants:
 - Only a role that was created for this cluster is attached to an instance.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from pathlib import Path

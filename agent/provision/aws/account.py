@@ -1,7 +1,5 @@
 """Blocking access to an AWS account with the operator's credentials, and the AWS CLI form of a request."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Plans `kage aws setup --notify`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from textwrap import indent

@@ -1,7 +1,5 @@
 """One change to an AWS account, from which a step, AWS CLI commands and Terraform code are made."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Literal
 

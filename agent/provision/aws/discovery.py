@@ -1,7 +1,5 @@
 """Finds the nodes' EC2 instances by their private addresses, and reads the resources of their VPC."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

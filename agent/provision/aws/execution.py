@@ -1,7 +1,5 @@
 """Turns changes whose requests are known into the steps of a plan, or into a shell script."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

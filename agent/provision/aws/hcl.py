@@ -1,7 +1,5 @@
 """Writes Terraform resources in HCL, with the layout of `terraform fmt`."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping

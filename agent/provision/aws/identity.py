@@ -8,8 +8,6 @@ Invariants:
 - A cluster that is already set up in its VPC is never refused, because it may need the command for a repair.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The AWS CLI that created the session can also refresh it, so it serves as a credential process.
 """
 
-from __future__ import annotations
-
 import shlex
 import shutil
 from typing import Any

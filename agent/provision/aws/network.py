@@ -5,8 +5,6 @@ Invariants:
 - No route is created or changed. The route kit creates the routes in the tagged tables.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

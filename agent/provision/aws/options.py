@@ -1,7 +1,5 @@
 """The options of `kage aws setup` and `kage aws teardown`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal

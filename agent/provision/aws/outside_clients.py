@@ -1,7 +1,5 @@
 """Plans the permissions for clients outside the VPC, which cannot reach a routed virtual IP."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from agent.config.model import Address

@@ -8,8 +8,6 @@ Invariants:
 - A parameter is named after a digest of its content, so concurrent set-ups overwrite nothing.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence

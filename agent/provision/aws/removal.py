@@ -6,8 +6,6 @@ Invariants:
 - An item that may still be in use stays, both in the account and in a record.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from ipaddress import ip_address

@@ -1,7 +1,5 @@
 """`kage aws setup`: add what a cluster needs to an AWS account, without reading `cluster.toml`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`kage aws teardown`: undo what `kage aws setup` recorded, and list what stays."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 from agent.guided.steps import StepError, run_plan

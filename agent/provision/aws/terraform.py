@@ -5,8 +5,6 @@ Invariants:
   node, would make Terraform destroy the arbiter.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from textwrap import wrap
 

@@ -1,7 +1,5 @@
 """Finds what carries a cluster's name in an account, whether or not it is recorded."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator
 from typing import Any

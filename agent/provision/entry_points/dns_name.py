@@ -1,7 +1,5 @@
 """Finds and verifies the argument of `--dns-name`."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Finds and verifies the argument of `--elastic-ip`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from agent.doctor.collect import parse_tables

@@ -1,7 +1,5 @@
 """Looks up the entry points that a command's options name."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from agent.provision.entry_points.dns_name import find_dns_name

@@ -1,7 +1,5 @@
 """The description of an entry point, and of the nodes to which it will lead."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Finds and verifies the argument of `--target-group`."""
 
-from __future__ import annotations
-
 from agent.guided.steps import StepError
 from agent.provision.entry_points.model import Call, EntryPoint, Nodes
 from recovery_kits.target_group.health import parse_targets

@@ -6,8 +6,6 @@ Invariants:
 - Existing files are replaced only after the operator has seen the differences and confirmed, or with `--yes`.
 """
 
-from __future__ import annotations
-
 import difflib
 import sys
 import tempfile
@@ -87,7 +85,7 @@ class Bundle:
             if (saved := read_saved_config(state_dir)) is None:
                 return
             before = parse(saved.text, self.config.source, kits(), None).cluster
-        except (SavedConfigDamagedError, ConfigError):
+        except SavedConfigDamagedError, ConfigError:
             return  # The agent ignores such a saved configuration.
         if node in before.nodes and before.replaced.count(node) >= self.config.cluster.replaced.count(node):
             return

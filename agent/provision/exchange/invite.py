@@ -6,15 +6,12 @@ Invariants:
 - The configuration that is sent is the active one, unless no agent has ever run on this node.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TypeVar
 
 import msgspec
 
@@ -52,8 +49,6 @@ CONFIRM_TIMEOUT_S = (
 )
 MAX_LIFETIME_MIN = 30
 MAX_RESPONSE_BYTES = 1 << 16
-
-_Response = TypeVar("_Response", bound=AnswerReport)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -185,7 +180,9 @@ def _connect(invitation: Invitation, address: str) -> Iterator[ssl.SSLSocket]:
         yield connection
 
 
-def _call(connection: ssl.SSLSocket, node: str, bundle: bytes, response_type: type[_Response]) -> _Response:
+def _call[Response: AnswerReport](
+    connection: ssl.SSLSocket, node: str, bundle: bytes, response_type: type[Response]
+) -> Response:
     send(connection, node.encode())
     send(connection, bundle)
     try:

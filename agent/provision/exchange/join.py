@@ -5,8 +5,6 @@ Invariants:
 - Existing files are replaced only after confirmation or with `--yes`, and never while an agent is running.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 import sys

@@ -14,8 +14,6 @@ Invariants:
   exits. Only `kage init` stores it, in a root-only file (`agent.provision.inviter`).
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import secrets

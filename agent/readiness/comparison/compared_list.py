@@ -5,8 +5,6 @@ The keys `compare` and `uses`, the units' declarations and the kits only add ent
 `agent.readiness.essentials.need_list` adds to it what a standby must only be able to use.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum, auto

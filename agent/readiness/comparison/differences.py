@@ -4,8 +4,6 @@ Invariants:
 - No finding contains the digest of a file, which would let its reader test guesses of a password.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -158,7 +156,7 @@ class DifferenceFinder:
             verdicts = await self._history.compare_if_new(
                 owner, name, [*differing, *files], caller="check", states=states
             )
-        except (OSError, PeerUnavailableError):
+        except OSError, PeerUnavailableError:
             return {}  # The differences are still reported, and a copy consults the history again.
         return {path: verdict.change for path, verdict in verdicts.items()}
 

@@ -1,7 +1,5 @@
 """Sentences that name the side on which a file has changed, and the command for each direction of a copy."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from agent.api.requests.files import Change

@@ -5,8 +5,6 @@ Invariants:
 - `find_declared` inspects no process, because every readiness check calls it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import grp
 import os

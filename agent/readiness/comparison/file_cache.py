@@ -4,22 +4,17 @@ Invariant: a value is reused only for the same inode with the same size and stat
 has just changed is not cached, because a second change within one tick of the clock could keep that time.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from agent.readiness.comparison.file_facts import MIN_AGE_S, find_owner_names
 from agent.readiness.comparison.scope import MAX_FILES, Scope
 
 MAX_CACHED_FILES = 2 * MAX_FILES
 
-T = TypeVar("T")
 
-
-class FileCache(Generic[T]):
+class FileCache[T]:
     """The results of a function that reads one file or link, without following the link."""
 
     def __init__(self, read: Callable[[str, Scope], T]) -> None:
@@ -30,7 +25,7 @@ class FileCache(Generic[T]):
         """Return the function's result for a path. This blocks, and raises the function's errors."""
         try:
             status = os.lstat(path)
-        except (OSError, ValueError):  # The function decides what that means.
+        except OSError, ValueError:  # The function decides what that means.
             self._values.pop(path, None)
             return self._read(path, scope)
         identity = status.st_dev, status.st_ino, status.st_size, status.st_ctime_ns

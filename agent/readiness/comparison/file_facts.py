@@ -7,8 +7,6 @@ Invariants:
   (`agent.system.files.user_paths`).
 """
 
-from __future__ import annotations
-
 import grp
 import hashlib
 import os
@@ -90,7 +88,7 @@ def read_facts(
         if not stat.S_ISREG(status.st_mode):
             return _describe_entry(FileKind.OTHER, status, details)
         descriptor = user_paths.open_descriptor(path, follow=follow_links)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return FileFacts(FileKind.MISSING)
     try:
         return _read_open_file(descriptor, str(path), scope, details)

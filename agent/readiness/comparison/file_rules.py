@@ -16,8 +16,6 @@ Invariants:
 - A value that a release has stored or sent never changes. A new rule needs a new value beside it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from datetime import datetime

@@ -7,8 +7,6 @@ Invariants:
 - Nothing on the host is modified.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import grp
@@ -17,7 +15,7 @@ import pwd
 from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from agent.readiness.comparison import file_rules
 from agent.readiness.comparison.file_cache import FileCache
@@ -40,8 +38,6 @@ _EMPTY = "an empty directory"
 DYNAMIC_IDS = range(61_184, 65_520)  # systemd allocates these at each start of a unit with DynamicUser.
 _ALLOCATED_IDS = Path("/run/systemd/dynamic-uid")
 
-T = TypeVar("T")
-
 
 class HostFacts:
     """Computes the fingerprints of items on this host."""
@@ -58,7 +54,7 @@ class HostFacts:
         for item in dict.fromkeys(items):
             try:
                 values[item] = await self._fingerprint(item, scope)
-            except (CommandFailed, OSError):
+            except CommandFailed, OSError:
                 continue
         return values
 
@@ -76,7 +72,7 @@ class HostFacts:
         except OSError:
             return set()
 
-    async def _in_thread(self, work: Callable[[], T]) -> T:
+    async def _in_thread[T](self, work: Callable[[], T]) -> T:
         async with self._slots:
             return await self._blocking.run(work)
 

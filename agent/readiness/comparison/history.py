@@ -8,8 +8,6 @@ Invariants:
 - A missing, damaged or unwritable history never prevents a check or a start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

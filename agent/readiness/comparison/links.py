@@ -10,8 +10,6 @@ Invariants:
 - An entry is superseded only if no unit or setting leads to its directory any more.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence

@@ -3,8 +3,6 @@
 Invariant: no device number decides this, because a filesystem of its own may just as well stay on its host.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Iterator

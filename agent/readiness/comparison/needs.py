@@ -1,7 +1,5 @@
 """The owner's side of a readiness check: collects the items, trees and fingerprints that a standby needs."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

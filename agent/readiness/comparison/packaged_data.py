@@ -8,8 +8,6 @@ Invariants:
 - A configuration file is never reported, because a package manager may keep it on purpose.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Collection, Iterable, Mapping

@@ -5,8 +5,6 @@ Invariants:
 - Output that grows with a package is parsed in a worker thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import re

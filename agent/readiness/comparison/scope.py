@@ -1,7 +1,5 @@
 """The rules for which files, and which of their lines, are compared between nodes."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -6,8 +6,6 @@ Invariants:
 - No remedy takes a permission away unconditionally, because the standby may be the node that is right.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import replace

@@ -5,8 +5,6 @@ Invariants:
 - A part that cannot be read is reported in `Settings.error`, and never looks like an empty setting.
 """
 
-from __future__ import annotations
-
 import bz2
 import hashlib
 import re

@@ -7,8 +7,6 @@ Invariants:
 - In doubt, a file is not a server's certificate, so that its differences are reported.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple

@@ -5,8 +5,6 @@ Invariants:
 - Each node judges its own files by its own settings, because a new file may arrive with its `include`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping

@@ -6,8 +6,6 @@ Invariants:
 - The order is irrelevant only in a file without sections or inclusions that assigns each name once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import re
@@ -79,7 +77,7 @@ class Upgrades:
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 return await self._explain(owner, paths, programs, any_order=any_order) if paths else {}
-        except (CommandFailed, OSError, PeerUnavailableError):
+        except CommandFailed, OSError, PeerUnavailableError:
             return {}
 
     async def _explain(
@@ -127,7 +125,7 @@ class Upgrades:
             )
             names = {*owners.values(), *query.packages}
             installed = await self._packages.installed() if names else {}
-        except (CommandFailed, OSError):
+        except CommandFailed, OSError:
             return Origins({}, {})
         return Origins(files, {name: installed[name].version for name in names if name in installed})
 

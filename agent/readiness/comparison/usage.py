@@ -7,8 +7,6 @@ Invariants:
 - An observed file that no comparison covers is listed, unless it is packaged, temporary, a cache or a log.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import select

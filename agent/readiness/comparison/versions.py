@@ -5,8 +5,6 @@ Invariants:
 - A change that was made on an owner counts as superseded only by a version whose vector includes it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

@@ -5,8 +5,6 @@ Invariants:
 - No account is changed or copied.
 """
 
-from __future__ import annotations
-
 import grp
 import hashlib
 import os
@@ -86,7 +84,7 @@ class Accounts:
         """Return all local accounts, or none if this process may not read their passwords."""
         try:
             lines = SHADOW.read_text(errors="replace").splitlines()
-        except (FileNotFoundError, PermissionError):
+        except FileNotFoundError, PermissionError:
             return {}
         accounts = dict[str, Account]()
         watches = dict[str, _Watch]()

@@ -3,8 +3,6 @@
 Invariant: the files of a directory are read again only after one of them has changed.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

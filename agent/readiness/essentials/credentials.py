@@ -4,8 +4,6 @@ A server reads such a file only at its start, so no inspection of its processes 
 its own contents, as with the certificate that Debian generates for each host. The functions block.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from pathlib import Path

@@ -6,8 +6,6 @@ Invariants:
 - A path yields at most one finding.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

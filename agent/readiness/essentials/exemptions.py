@@ -4,8 +4,6 @@
 both parts, the first matching row decides.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Callable, Collection, Mapping

@@ -1,7 +1,5 @@
 """Examines the files, directories and ports of this host on behalf of a unit. The functions block."""
 
-from __future__ import annotations
-
 import errno
 import os
 import pwd

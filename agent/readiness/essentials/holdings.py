@@ -1,7 +1,5 @@
 """Finds on the owner the files and sockets that a running unit keeps. The functions block."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator, Sequence

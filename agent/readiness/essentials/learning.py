@@ -1,7 +1,5 @@
 """Learns on the owner what a running unit uses, without a restart or an observer. The functions block."""
 
-from __future__ import annotations
-
 import os
 import re
 import stat

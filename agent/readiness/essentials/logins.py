@@ -4,8 +4,6 @@ An application reads these only at a login, so neither an inspection nor an obse
 They belong to the whole host, so they never follow, and `--copy` takes them only by name.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -3,8 +3,6 @@
 The sources only add entries. `examiner` tests them, and `exemptions` has the faults that do not count.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum

@@ -5,8 +5,6 @@ Invariants:
 - A later observation of the same protected application only adds to the record.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection, Iterable

@@ -1,7 +1,5 @@
 """Describes all that a standby needs for a hierarchy, for `kage ready --list`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

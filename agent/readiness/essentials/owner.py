@@ -6,8 +6,6 @@ Invariants:
   often as the unit's age doubles.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -5,8 +5,6 @@ The functions block.
 Invariant: a process is omitted only if selected ones have its user, its files and its listening sockets.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import time

@@ -3,8 +3,6 @@
 Invariant: nothing is modified but this node's copy of the observation, which it serves after a takeover.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Finds on the owner what a running systemd unit needs of its host. Nothing on the host is modified."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import re

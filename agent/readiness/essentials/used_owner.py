@@ -5,8 +5,6 @@ Invariants:
 - The contents of a file are read again only after it has changed.
 """
 
-from __future__ import annotations
-
 import re
 import stat
 from collections.abc import Collection, Sequence

@@ -1,7 +1,5 @@
 """Tests, on a standby, whether files that an operator wants to copy from the owner would work there."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Sentences about differing files, which reveal nothing of their contents."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from pathlib import Path

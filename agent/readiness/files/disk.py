@@ -7,8 +7,6 @@ Invariants:
 - A file and its backup keep the file's SELinux label. A new file or directory gets the policy's.
 """
 
-from __future__ import annotations
-
 import errno
 import grp
 import os

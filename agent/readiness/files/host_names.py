@@ -3,8 +3,6 @@
 RabbitMQ, for example, keeps its queues in mnesia/rabbit@HOSTNAME, and starts empty on a host of another name.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import socket

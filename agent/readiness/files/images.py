@@ -1,7 +1,5 @@
 """Compares the container images that a hierarchy's systemd units name, as in `podman run IMAGE`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from pathlib import Path

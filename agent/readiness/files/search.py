@@ -6,8 +6,6 @@ Invariants:
 - A hierarchy that was not searched in time gets a note that says so.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable, Collection, Mapping

@@ -7,8 +7,6 @@ Invariants:
 - File contents travel only in the encrypted peer RPC and on root's socket. No error or event contains them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from pathlib import Path
@@ -207,7 +205,7 @@ class ConfigFiles:
             verdicts = await self._files.history.compare_if_new(
                 owner, name, paths, caller="manifest", states=states
             )
-        except (OSError, PeerUnavailableError):
+        except OSError, PeerUnavailableError:
             return {}  # A copy consults the history again.
         return {path: verdict.change for path, verdict in verdicts.items()}
 

@@ -7,8 +7,6 @@ Invariants:
 - A path that exceeds a limit or cannot be read is listed with the reason.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat
@@ -135,7 +133,7 @@ def _walk(
                     pending += (f"{name}/{child.name}" for child in os.scandir(name))
             elif state := _describe(name, status, scope):
                 yield name, state
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             continue
         except OSError as error:
             omitted[name] = error.strerror or "it cannot be read"
@@ -157,7 +155,7 @@ def describe_used(path: str, scope: Scope) -> FileState | None:
     """Return the state that the survey gives a file, whatever its limits. An unreadable file only exists."""
     try:
         return _describe(path, os.lstat(path), scope)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except OSError:
         return EXISTS

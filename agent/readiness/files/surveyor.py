@@ -1,7 +1,5 @@
 """Takes the surveys of this host in a worker thread, and compares them with the owner's."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

@@ -3,8 +3,6 @@
 The functions block. None of them sends a packet or queries DNS.
 """
 
-from __future__ import annotations
-
 import errno
 import pwd
 import re

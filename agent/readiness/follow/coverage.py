@@ -8,8 +8,6 @@ Invariants:
 - A file that is only observed or named stays needed, and is offered for the case that the nodes agree on it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re
@@ -384,6 +382,6 @@ def _stamp_all(paths: Iterable[str]) -> dict[str, tuple[int, ...]]:
         try:
             status = os.lstat(path)
             stamps[path] = status.st_ino, status.st_ctime_ns, status.st_size
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             stamps[path] = ()
     return stamps

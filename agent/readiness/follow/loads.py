@@ -7,8 +7,6 @@ Invariants:
 - A program or client is run as the user of the application's main process, which may control its files.
 """
 
-from __future__ import annotations
-
 import asyncio
 import pwd
 import re
@@ -197,7 +195,7 @@ def _is_usable_tls(settings: Mapping[str, str], files: Mapping[str, Path], user:
             context.set_ecdh_curve(settings["ssl_ecdh_curve"])
         context.set_ciphers(settings["ssl_ciphers"])
         forbidden_bits = {pwd.getpwnam(user).pw_uid: 0o077, 0: 0o037}[key.st_uid]
-    except (OSError, KeyError, ValueError):
+    except OSError, KeyError, ValueError:
         return False
     return not key.st_mode & forbidden_bits
 

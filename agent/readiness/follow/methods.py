@@ -1,7 +1,5 @@
 """The RPC methods with which a standby pulls the owner's changed settings."""
 
-from __future__ import annotations
-
 from agent.api.requests.files import FileContent
 from agent.api.requests.follow import TIMEOUT_S, Listing, Preview, PreviewRequest, Proof, Query
 from agent.comm.rpc import EMPTY, Method, compressed, json_of

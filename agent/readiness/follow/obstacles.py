@@ -3,8 +3,6 @@
 `follow`, `kage protect` and `kage ready --copy` all use these tests.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path

@@ -5,8 +5,6 @@ Invariants:
 - While no file changes, a request only reads the status of the files and their directories.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

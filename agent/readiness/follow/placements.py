@@ -3,8 +3,6 @@
 Such a replacement leaves the file's own status change time as it was.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

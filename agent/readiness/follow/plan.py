@@ -6,8 +6,6 @@ Invariants:
 - Either all changes of the owner are copied, or none, because no node has run with a part of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ Invariants:
 - Nothing is modified, and the contents of this host's files are never served.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

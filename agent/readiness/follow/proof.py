@@ -7,8 +7,6 @@ Invariants:
 - A change is proved only if each of its readers has loaded it, and has passed a check since.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import defaultdict

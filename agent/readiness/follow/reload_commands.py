@@ -4,8 +4,6 @@ Invariants:
 - A reload counts only if it cannot succeed once its test has failed. Whatever is not understood is no test.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Sequence
 from contextlib import suppress

@@ -7,8 +7,6 @@ Invariants:
 - A file that an unprivileged user can edit selects only credentials of that same user.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

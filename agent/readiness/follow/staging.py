@@ -10,8 +10,6 @@ Invariants:
 - A file that was changed after it had been staged is left alone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import hashlib

@@ -8,8 +8,6 @@ Invariants:
 - A hierarchy without `follow` causes no request and no disk access.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

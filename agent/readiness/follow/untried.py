@@ -7,8 +7,6 @@ Invariants:
 - A set counts only while all of its files are as they were installed, so the command discards no later edit.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

@@ -7,8 +7,6 @@ Invariants:
 - A job's command may contain a secret. It is only in `UnguardedJob.guarded_line`, which no finding includes.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Collection, Iterable, Sequence

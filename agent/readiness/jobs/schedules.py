@@ -1,7 +1,5 @@
 """Lists the cron jobs and the systemd timers of this host. The functions block, and may raise OSError."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import re
@@ -145,7 +143,7 @@ def read_text(path: Path) -> str:
     """Return the start of a file, or "" if there is no such file."""
     try:
         return user_paths.read_text(path, MAX_FILE_BYTES) if path.is_file() else ""
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         if os.geteuid() and os.path.lexists(path):  # Root is refused only what the link's owner cannot read.
             raise
         return ""
@@ -165,7 +163,7 @@ def _find_settings(key: str, text: str) -> list[str]:
 def _list_files(directory: Path) -> list[Path]:
     try:
         paths = sorted(directory.iterdir())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
     return [path for path in paths if is_nameable(str(path)) and not path.name.startswith((".", "tmp."))]
 

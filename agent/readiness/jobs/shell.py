@@ -8,8 +8,6 @@ Invariants:
 - A loop or a `case` may be skipped, so an `exit` in it does not end the script.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterator, Sequence
 

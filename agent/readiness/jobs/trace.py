@@ -6,8 +6,6 @@ Invariants:
 - A trace that reaches a bound says so, with a mention of no directory.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -342,7 +340,7 @@ def _selects(path: str, directory: str, *, counts_parents: bool) -> bool:
     """Return whether a path or a pattern selects a directory or one of its files."""
     if is_below(path, directory):
         return True
-    if not all(map(fnmatchcase, PurePath(directory).parts, PurePath(path).parts)):
+    if not all(map(fnmatchcase, PurePath(directory).parts, PurePath(path).parts, strict=False)):
         return False
     literal = path.partition("/*")[0] or "/"  # "/srv/*" is as wide as "/srv".
     is_parent = len(PurePath(literal).parts) < len(PurePath(directory).parts)

@@ -1,7 +1,5 @@
 """Finds the mounts of a container whose contents would stay behind."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Determines whether a resource brings the source of a filesystem to the node that takes over."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Reports the data of a hierarchy that would stay behind, as hazards of the readiness check."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -6,8 +6,6 @@ Invariants:
 - A search omits no place and no entry, unless it has found state or names the directory in `unfinished`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

@@ -1,7 +1,5 @@
 """Finds the state that a systemd unit or a container keeps on this host."""
 
-from __future__ import annotations
-
 import pwd
 import re
 from collections.abc import Collection, Iterator, Sequence

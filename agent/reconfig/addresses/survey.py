@@ -1,7 +1,5 @@
 """Collects the evidence that one host has about the current users of some IP addresses."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from ipaddress import IPv4Interface, IPv6Interface, ip_address, ip_interface

@@ -6,8 +6,6 @@ Invariants:
 - No probe is sent in a VPC, which answers for its subnets itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress

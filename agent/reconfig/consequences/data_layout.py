@@ -3,8 +3,6 @@
 The input is parsed TOML, because an earlier version may need a kit that is no longer installed.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace

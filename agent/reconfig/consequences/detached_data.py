@@ -4,8 +4,6 @@ Such a deletion is a valid change, so the agents accept it. A rollback, which wo
 and the commands that would ignore the data afterwards, use these functions.
 """
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -54,7 +52,7 @@ def _read_layout(text: str, name: str | None = None) -> DataLayout:
     try:
         tables = tomllib.loads(text.removeprefix("\ufeff"))["hierarchy"]
         return DataLayout({"hierarchy": tables if name is None else {name: tables[name]}}, {})
-    except (tomllib.TOMLDecodeError, msgspec.ValidationError, KeyError):
+    except tomllib.TOMLDecodeError, msgspec.ValidationError, KeyError:
         return DataLayout({}, {})
 
 

@@ -1,7 +1,5 @@
 """The addresses, routes, DNS names, ports and exports through which clients reach a resource."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network

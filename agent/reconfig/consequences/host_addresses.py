@@ -4,8 +4,6 @@ Only addresses that the change introduces count, so that a failed network interf
 The functions perform blocking I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from ipaddress import ip_address
 

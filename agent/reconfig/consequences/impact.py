@@ -7,8 +7,6 @@ Invariants:
   node.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any

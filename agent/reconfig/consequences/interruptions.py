@@ -5,8 +5,6 @@ Invariants:
 - An entry point that disappears counts, even if every remaining resource keeps running.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Literal, NamedTuple
 

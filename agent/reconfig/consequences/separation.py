@@ -6,8 +6,6 @@ Invariants:
 - A version that the cluster has committed is never rejected for these reasons.
 """
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress

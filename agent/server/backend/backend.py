@@ -1,7 +1,5 @@
 """The container for the agent components that the API's routes depend on."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cached_property
 

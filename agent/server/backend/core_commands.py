@@ -1,7 +1,5 @@
 """Passes operator commands from the API to the core, on behalf of the user who sent the current request."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 

@@ -6,12 +6,10 @@ Invariants:
 - Nothing is collected without a reader.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -27,8 +25,6 @@ from agent.server.backend.kit_queries import source_mirrors
 from agent.server.routes.balancers import query_pools
 from agent.server.views.output import reveal_evidence
 from agent.server.views.services import Services
-
-T = TypeVar("T")
 
 TIMEOUT_S = 3.0
 MAX_AGE_S = 330.0  # Cached evidence is discarded after this time, which exceeds the usual scrape intervals.
@@ -139,7 +135,7 @@ async def _approvals(backend: Sources) -> list[TaskView]:
     return [TaskView(**msgspec.structs.asdict(task)) for task in tasks]
 
 
-async def _or_nothing(query: Awaitable[list[T]]) -> list[T]:
+async def _or_nothing[T](query: Awaitable[list[T]]) -> list[T]:
     try:
         async with asyncio.timeout(TIMEOUT_S):
             return await query

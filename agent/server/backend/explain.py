@@ -3,8 +3,6 @@
 The explanations are based on the takeover rules in `agent.core.policy.ownership.takeover`.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

@@ -6,8 +6,6 @@ Invariants:
 - A node that does not respond is reported, and does not hide the other responses.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any

@@ -6,8 +6,6 @@ Invariants:
   responses.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Mapping

@@ -6,8 +6,6 @@ Invariants:
 - A cancelled sequence sends no further command, and a new sequence resumes the work of an unfinished one.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

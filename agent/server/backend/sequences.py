@@ -6,8 +6,6 @@ Invariants:
 - A sequence is not stored, so an agent that starts never acts on an old request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

@@ -9,8 +9,6 @@ Invariants:
 - Nothing is sent or written while the list is empty.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -6,8 +6,6 @@ Invariants:
 - The location of a node that stops responding is retained. Its other facts are dropped.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any

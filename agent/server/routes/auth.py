@@ -7,8 +7,6 @@ Invariants:
 - Password hashing runs in a worker thread, so that it does not delay heartbeats.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 

@@ -6,8 +6,6 @@ Invariants:
   (`agent.pools.override_sync`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping, Sequence

@@ -3,13 +3,10 @@
 This module also implements the API's default request timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -64,8 +61,6 @@ from agent.server.routes.balancers import query_pools
 from agent.server.routes.stream import stream
 from agent.server.views.output import reveal_evidence
 
-T = TypeVar("T")
-
 SCRAPE_WAIT_S = 0.5  # The longest time for which a scrape of the metrics waits for other nodes.
 REQUEST_TIMEOUT_S = 10.0
 _HIERARCHY_SUBCOMMANDS = {
@@ -119,7 +114,7 @@ def _stop_options(body: bytes) -> StoppedBody:
     """
     try:
         return decode_json(body, type=StoppedBody)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return StoppedBody()
 
 
@@ -532,10 +527,10 @@ class ClusterEndpoints:
 
         return wrapped
 
-    async def _await_check(self, awaitable: Awaitable[T]) -> T:
+    async def _await_check[T](self, awaitable: Awaitable[T]) -> T:
         return await self._await_with_timeout(awaitable, extra_s=CHECK_ACCESS.timeout_s)
 
-    async def _await_with_timeout(self, awaitable: Awaitable[T], extra_s: float = 0.0) -> T:
+    async def _await_with_timeout[T](self, awaitable: Awaitable[T], extra_s: float = 0.0) -> T:
         async with asyncio.timeout(REQUEST_TIMEOUT_S + extra_s) as timeout:
             self._timeouts.add(timeout)
             try:

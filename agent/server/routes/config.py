@@ -1,12 +1,10 @@
 """HTTP endpoints to read, reload, preview and apply the cluster configuration."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 
 import msgspec
 from starlette.requests import Request
@@ -41,7 +39,6 @@ BODY_TIMEOUT_S = 10.0  # the time that a client gets to send a configuration
 RELOAD = "reload"  # the id of this node's latest reload
 LATEST = "latest"  # stands for the id of the latest cluster-wide change
 
-_Result = TypeVar("_Result", bound=Result)
 _QUERY = ("allow",)
 _VERSION_ID = re.compile(r"[0-9]{1,9}-[0-9a-f]{12}")
 _OUTCOMES: dict[Status, Literal["applied", "rejected", "pending"]] = {
@@ -266,7 +263,7 @@ def reject_change(reason: Text) -> Response:
     return command_response(_change_report(ChangeResult(Status.REJECTED, reason)))
 
 
-def _with_interruptions(result: _Result, interruptions: Sequence[InterruptionView]) -> _Result:
+def _with_interruptions[R: Result](result: R, interruptions: Sequence[InterruptionView]) -> R:
     """Add the effects on clients to the warnings of a dry run."""
     return replace(result, warnings=(*result.warnings, *(view.text for view in interruptions)))
 

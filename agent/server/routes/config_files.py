@@ -1,7 +1,5 @@
 """The HTTP endpoints that compare and copy configuration files. The console's socket offers neither."""
 
-from __future__ import annotations
-
 import msgspec
 from starlette.requests import Request
 from starlette.responses import Response

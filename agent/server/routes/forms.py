@@ -1,9 +1,6 @@
 """HTTP endpoints for the forms that edit a draft of the configuration. None of them changes the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TypeVar
 
 import msgspec
 from starlette.requests import Request
@@ -23,8 +20,6 @@ from agent.server.routes.config import read_config_body, read_overrides
 from agent.server.views.facade import Facade
 from agent.system.blocking import BlockingRunner
 from recovery_kits.registry import kits
-
-_Result = TypeVar("_Result")
 
 
 class MergeRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -106,7 +101,7 @@ class FormEndpoints:
         nodes = [view.name for view in self._reports.status().nodes]
         return await self._run(lambda: Form(body, kits(), nodes))
 
-    async def _run(self, work: Callable[[], _Result]) -> _Result:
+    async def _run[R](self, work: Callable[[], R]) -> R:
         try:
             return await self._runner.run(work)
         except ConfigEditError as error:

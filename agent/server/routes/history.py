@@ -1,7 +1,5 @@
 """HTTP endpoints for the cluster-wide history: events, takeover timelines and availability."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Mapping, Sequence
 from functools import partial
 

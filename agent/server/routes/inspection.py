@@ -5,8 +5,6 @@ Invariants:
   token on the console's socket, returns values that may be secret.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterator

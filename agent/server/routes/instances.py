@@ -1,7 +1,5 @@
 """HTTP endpoints for managed pools, whose instances the cluster starts and stops."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

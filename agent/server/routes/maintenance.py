@@ -3,8 +3,6 @@
 `agent.core.policy.planned.maintenance` defines the effects of that mode.
 """
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 from functools import partial

@@ -7,8 +7,6 @@ Invariants:
   command validates it again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Annotated, Literal, NamedTuple

@@ -1,7 +1,5 @@
 """HTTP endpoints for the records of guided operations. The console's socket does not offer them."""
 
-from __future__ import annotations
-
 from starlette.requests import Request
 from starlette.responses import Response
 

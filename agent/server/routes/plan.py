@@ -1,9 +1,6 @@
 """HTTP endpoints for plans, which simulate an event, and drills, which cause it in the live cluster."""
 
-from __future__ import annotations
-
 import time
-from typing import TypeVar
 
 from msgspec.structs import replace
 from starlette.requests import Request
@@ -31,8 +28,6 @@ from agent.system.manual import page
 BODY_HINT = f'send {{"event": "node-lost", "name": "NODE"}}; {page("docs/reference/api.md")} lists the events'
 
 MAX_REPORT_BYTES = 1 << 20
-
-_Wanted = TypeVar("_Wanted", bound=PlanWanted)
 
 
 class PlanEndpoints:
@@ -124,7 +119,7 @@ class PlanEndpoints:
             raise HttpError(504, str(error), "run `kage node list` to see the state of each node") from None
 
 
-def _validate_request(plan_request: _Wanted, status: StatusReport) -> _Wanted:
+def _validate_request[Wanted: PlanWanted](plan_request: Wanted, status: StatusReport) -> Wanted:
     """Validate the name in a plan request. For an in-service event, resolve a resource tag to its hierarchy.
 
     Raise `HttpError` if the named object does not exist, or if the named node is already unreachable.

@@ -1,7 +1,5 @@
 """HTTP endpoints with which the console has a node run `kage protect` or `kage unprotect`."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from typing import Any

@@ -1,7 +1,5 @@
 """Normalizes the entries of the form for `kage protect`, and names each malformed one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

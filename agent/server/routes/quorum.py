@@ -1,7 +1,5 @@
 """The HTTP endpoint that forces quorum. The web console's socket does not offer it."""
 
-from __future__ import annotations
-
 import msgspec
 from starlette.requests import Request
 from starlette.responses import Response

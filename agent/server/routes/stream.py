@@ -13,8 +13,6 @@ Invariants:
 - A slow source of evidence for the health state delays a keepalive by at most `EVIDENCE_WAIT_S`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

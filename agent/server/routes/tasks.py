@@ -1,7 +1,5 @@
 """HTTP endpoints for tasks that are waiting for an operator's approval."""
 
-from __future__ import annotations
-
 import msgspec
 from starlette.requests import Request
 from starlette.responses import Response

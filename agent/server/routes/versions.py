@@ -1,7 +1,5 @@
 """HTTP endpoints to list the configuration's versions, compare them, and roll back to one."""
 
-from __future__ import annotations
-
 import msgspec
 from starlette.requests import Request
 from starlette.responses import Response

@@ -1,7 +1,5 @@
 """Builds the report of the processes that the move of a hierarchy will terminate."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from agent.api.reports.commands import BystandersReport, ProcessView

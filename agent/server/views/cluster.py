@@ -1,7 +1,5 @@
 """Builds the node and hierarchy sections of the status report from this node's view of the cluster."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Builds the report that gives the web console its settings and signing secrets."""
 
-from __future__ import annotations
-
 from agent.api.reports import ConsoleReport, ConsoleUser, ConsoleWeb
 from agent.config.schema.console import ConsoleSetup
 from agent.server.views.source import ReportSource

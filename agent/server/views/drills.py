@@ -1,7 +1,5 @@
 """Starts drills (live failure tests) and records their results as events, reports and charts."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable
@@ -83,7 +81,7 @@ class Drills:
 def _decode_report(report: bytes) -> DrillReport | None:
     try:
         return decode_json(report, type=DrillReport)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return None  # The report is truncated, or was written by an incompatible version.
 
 

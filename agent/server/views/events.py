@@ -1,7 +1,5 @@
 """Converts logged notices to the API's event format, and creates the notices that record drill results."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator, Mapping, Sequence
 
 from agent.api.reports import DrillReport, EventView, SourceView

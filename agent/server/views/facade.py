@@ -1,7 +1,5 @@
 """Read-only facade through which the API gets its reports about the running agent."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Collection, Mapping, Sequence

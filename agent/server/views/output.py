@@ -4,8 +4,6 @@ The agent builds every report without that output in its sentences (`agent.core.
 words its incidents and events from those reports.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Converts the result of a `kage plan` simulation to a report, with timeline steps built from its notices."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 

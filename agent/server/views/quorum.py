@@ -1,7 +1,5 @@
 """Builds the quorum sections of the status report: the arbiter, votes, leases and pending takeovers."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

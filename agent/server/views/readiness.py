@@ -1,7 +1,5 @@
 """Builds the report on whether each standby can take over a hierarchy and is set up like its owner."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

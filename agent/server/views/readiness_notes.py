@@ -1,7 +1,5 @@
 """Adds the notes to a readiness report for which the agents search only on request."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence

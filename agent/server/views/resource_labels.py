@@ -3,8 +3,6 @@
 A label consists of product names and identifiers, so it is the same in every language.
 """
 
-from __future__ import annotations
-
 import re
 
 _PRODUCTS = {

@@ -1,7 +1,5 @@
 """The services that the API exposes. The composition root constructs them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from agent.backups.service import BackupSchedule

@@ -1,7 +1,5 @@
 """The state of the running agent from which the API builds its reports."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Builds the topology report from the configuration and the facts that the nodes have reported."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from ipaddress import IPv4Interface, IPv6Interface
 

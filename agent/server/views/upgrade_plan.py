@@ -5,8 +5,6 @@ Invariants:
 - No node gets commands if they would mix releases that cannot work together.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator
 

@@ -4,8 +4,6 @@ The node's own conditions come from its table and its core. This module adds wha
 its peers, which therefore is not exchanged.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Keeps the periodic checks of the AWS account within a budget of API calls."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import Any

@@ -8,8 +8,6 @@ Invariants:
 - A search that AWS denies or does not answer neither raises nor ends a condition.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Mapping

@@ -6,8 +6,6 @@ Invariants:
 - The permission to read the security groups is optional, so its absence is no condition.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -5,8 +5,6 @@ Invariants:
 - If the arbiter is unavailable, the previous result remains in effect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

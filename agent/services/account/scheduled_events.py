@@ -8,8 +8,6 @@ Invariants:
 - An operator's decision is saved, so it is not requested again, even after the agent restarts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

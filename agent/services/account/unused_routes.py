@@ -7,8 +7,6 @@ Invariants:
 - The routes of an address that this host retains belong to the operator from then on.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -3,8 +3,6 @@
 Invariant: a node sends no list for a hierarchy that another node owns, because its list would be outdated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Collection

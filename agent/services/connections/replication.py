@@ -9,14 +9,12 @@ Invariants:
 - A peer that is down causes no error and delays no other peer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -29,8 +27,6 @@ from recovery_kits.linux.connections import Connection
 MAX_CONNECTIONS = 10_000
 MAX_UPDATE_CONNECTIONS = 256  # This many IPv6 connections take 11 kB.
 MIN_RETRY_S, MAX_RETRY_S = 0.25, 30.0  # The delay doubles with each consecutive failure.
-
-Entry = TypeVar("Entry")  # A connection that ends on the owner, or one that the owner forwards.
 
 
 class Update(msgspec.Struct, frozen=True):
@@ -56,8 +52,11 @@ CONNECTIONS = Method(
 
 
 @dataclass(frozen=True)
-class ConnectionList(Generic[Entry]):
-    """The connections of one resource on this node, and the nodes that could take the resource over."""
+class ConnectionList[Entry]:
+    """The connections of one resource on this node, and the nodes that could take the resource over.
+
+    An entry is a connection that ends on the owner, or one that the owner forwards.
+    """
 
     connections: frozenset[Entry]
     standbys: Collection[NodeId]
@@ -65,7 +64,7 @@ class ConnectionList(Generic[Entry]):
     is_current: bool
 
 
-class _Standby(Generic[Entry]):
+class _Standby[Entry]:
     """The replication state of one peer."""
 
     def __init__(self) -> None:
@@ -74,7 +73,7 @@ class _Standby(Generic[Entry]):
         self.is_outdated, self.has_restarted = asyncio.Event(), asyncio.Event()
 
 
-class ListReplicator(Generic[Entry]):
+class ListReplicator[Entry]:
     """Sends this node's connection lists to its peers, and stores the lists that it receives from them."""
 
     def __init__(

@@ -10,8 +10,6 @@ Invariants:
 - Resets that have other causes, and an unreadable counter, can only lead to more tickles.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from itertools import chain, islice
 

@@ -9,8 +9,6 @@ Invariants:
   the listing takes at most `MAX_CPU_SHARE` of a core.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -11,8 +11,6 @@ Invariants:
 - Only a failure that the drill injected is cleared.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

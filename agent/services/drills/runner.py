@@ -6,8 +6,6 @@ Invariants:
 - A drill that would cost quorum, or whose move fails the checks of a switchover, starts only if it is forced.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Callable

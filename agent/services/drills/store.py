@@ -5,8 +5,6 @@ Invariants:
 - A full or hung disk can lose a report, but never delays a heartbeat.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -6,8 +6,6 @@ Invariants:
 - When `replace_file` or `create_file` returns, both the new content and its directory entry are on disk.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 from pathlib import Path

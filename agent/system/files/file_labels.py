@@ -9,8 +9,6 @@ Invariants:
 - A label that cannot be set never fails the creation of a file.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

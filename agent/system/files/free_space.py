@@ -6,8 +6,6 @@ Invariants:
 - A figure that a filesystem does not report is never low.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from pathlib import Path

@@ -4,8 +4,6 @@ Two agents would overwrite each other's state or take over each other's socket. 
 to restart also leaves a marker file, so that a client that finds no agent can tell that it is restarting.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import time

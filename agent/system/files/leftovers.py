@@ -6,8 +6,6 @@ the data's filesystem. Inside it, a leftover has the full path that it would hav
 where release 0.4.0 put it.
 """
 
-from __future__ import annotations
-
 import fcntl
 import glob
 import os

@@ -1,7 +1,5 @@
 """PEM files as editors on Windows save them, converted to the form that OpenSSL reads."""
 
-from __future__ import annotations
-
 import os
 import warnings
 from collections.abc import Iterator

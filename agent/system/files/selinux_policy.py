@@ -1,7 +1,5 @@
 """Queries the SELinux policy through libselinux, which every host with SELinux has. The functions block."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import weakref

@@ -12,8 +12,6 @@ Invariants:
 - A check and the access that it permits use the same descriptor, so a rename between them has no effect.
 """
 
-from __future__ import annotations
-
 import errno
 import io
 import os
@@ -23,12 +21,9 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import NamedTuple, ParamSpec, TypeVar
+from typing import NamedTuple
 
 from agent.system import syscalls
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _MAX_LINKS = 40  # The kernel has the same limit.
 _NO_GROUP = 65_534  # The group of a UID that has no account.
@@ -79,7 +74,7 @@ def acting_as(user: str | int) -> Iterator[None]:
         syscalls.set_file_credentials(0, os.getegid(), groups)
 
 
-def call_as(user: str | int, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+def call_as[**P, T](user: str | int, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Call a function inside `acting_as`. This form suits `asyncio.to_thread`."""
     with acting_as(user):
         return work(*args, **kwargs)

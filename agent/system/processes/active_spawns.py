@@ -1,7 +1,5 @@
 """Tracks the spawns in progress, whose children share all of this process's descriptors until they run."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ Invariants:
 - The PID cannot be reused before the process is reaped, so a signal reaches only this process and its group.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -11,8 +11,6 @@ Invariants:
 - A program on a hung filesystem occupies no spawning thread, because nice(1) executes it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Process memory settings: core dumps, protection against memory pressure, and releasing freed memory."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

@@ -4,8 +4,6 @@
 `subprocess.Popen` in Debian 12's Python. Either would stop the event loop even from another thread.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -16,8 +16,6 @@ Invariants:
 - Only a line feed ends a line, so a process cannot forge a field with its name.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

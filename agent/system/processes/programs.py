@@ -1,7 +1,5 @@
 """Finds the programs that the agent and its recovery kits run, including `kage` itself."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from pathlib import Path

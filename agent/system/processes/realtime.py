@@ -4,8 +4,6 @@ Both need privileges that the service has but a test may lack. A setting that is
 the caller.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 

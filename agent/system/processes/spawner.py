@@ -7,8 +7,6 @@ Invariants:
   for its program. Until either is certain, `wait_for_cancelled_spawns` does not return.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

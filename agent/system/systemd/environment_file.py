@@ -7,8 +7,6 @@ Invariants:
 - No message contains a value, because it may be a secret.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -6,8 +6,6 @@ Invariants:
 - JSON has every field, however long. Without `--all`, one of 4,096 bytes or more would be null.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ Invariants:
 - A hung or missing systemd never blocks the agent. (The `notify` function of systemd-python would block.)
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Predicts which directories the start of a systemd unit creates."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from contextlib import suppress

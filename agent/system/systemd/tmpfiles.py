@@ -1,7 +1,5 @@
 """Reads and suggests the lines of tmpfiles.d(5) with which a host creates directories at boot."""
 
-from __future__ import annotations
-
 import grp
 import os
 import pwd

@@ -9,8 +9,6 @@ Invariants:
 - An incomplete command raises ValueError, and is never skipped.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections import defaultdict

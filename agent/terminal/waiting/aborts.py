@@ -1,7 +1,5 @@
 """Detects that an owner has aborted or postponed a planned move, which leaves no trace in a status report."""
 
-from __future__ import annotations
-
 import time
 
 from agent.api.client import AgentClient

@@ -1,7 +1,5 @@
 """Waits for a configuration change that the nodes have yet to commit."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from pathlib import Path

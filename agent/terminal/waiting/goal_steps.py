@@ -1,7 +1,5 @@
 """Sends a command's requests to the agent, waits for the goal of each, and prints the outcome."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial

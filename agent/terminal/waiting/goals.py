@@ -1,7 +1,5 @@
 """The states of a hierarchy for which a command can wait, such as in service on a given node."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from agent.api.client import AgentClient

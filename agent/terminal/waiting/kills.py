@@ -1,7 +1,5 @@
 """Reports that a command's planned work has killed an application, or terminated other processes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager

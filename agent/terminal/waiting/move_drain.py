@@ -1,7 +1,5 @@
 """Reports on stderr that a move or stop has waited for a load balancer's requests, or has cut some."""
 
-from __future__ import annotations
-
 import time
 
 from agent.api.client import AgentClient

@@ -1,7 +1,5 @@
 """The goal of every command that moves a hierarchy: the hierarchy is in service on another node."""
 
-from __future__ import annotations
-
 from agent.api.client import AgentClient
 from agent.api.lookup import find_hierarchy
 from agent.api.reports import HierarchyView, StatusReport

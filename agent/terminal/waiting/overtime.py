@@ -1,7 +1,5 @@
 """Warns the operator of a waiting command that a stop is slow, or that a start has outlasted its timeout."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 

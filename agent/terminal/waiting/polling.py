@@ -4,12 +4,9 @@ A command supplies a function that fetches a report, and a goal that evaluates t
 the timeouts, the reconnection to a restarting agent, the progress line and the exit code.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import TypeVar
 
 from agent.api.errors import AgentTimeoutError, Unreachable
 from agent.api.reports import MoveReport
@@ -21,8 +18,6 @@ POLL_INTERVAL_S = 0.1
 PAUSE_FACTOR, MAX_PAUSE_S = 5, 5.0  # The backoff after a poll, relative to its duration and at most.
 NO_RESPONSE = (Unreachable, AgentTimeoutError)  # The errors of an agent that may only be restarting.
 _WATCH_HINT = "follow the progress with `kage status --watch`"
-
-_Report = TypeVar("_Report")
 
 
 @dataclass(frozen=True)
@@ -131,9 +126,9 @@ class Waiter:
             interrupt_hint=interrupt_hint,
         )
 
-    def until(
-        self, fetch: Callable[[], _Report], goal: Callable[[_Report], Observation]
-    ) -> tuple[WaitResult, _Report]:
+    def until[Report](
+        self, fetch: Callable[[], Report], goal: Callable[[Report], Observation]
+    ) -> tuple[WaitResult, Report]:
         """Poll until `goal` is reached, fails, stays blocked or times out. Also return the last report.
 
         If the agent does not respond, polling continues until the timeout and then raises the client's error.

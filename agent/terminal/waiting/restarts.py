@@ -1,7 +1,5 @@
 """The goal for which a command waits while the owner restarts a hierarchy or a resource."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from agent.api.lookup import RUNNING_STATES, restarted_tags

@@ -1,7 +1,5 @@
 """Applies the agent's rule for the choice of a standby, for plans and drills."""
 
-from __future__ import annotations
-
 from agent.api.client import AgentClient
 from agent.api.lookup import find_hierarchy
 from agent.api.reports import StandbyView, StatusReport

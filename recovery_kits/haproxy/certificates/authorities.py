@@ -1,7 +1,5 @@
 """Converts the CA files of pools from the forms that Windows saves, such as UTF-16, which HAProxy rejects."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import replace
 from pathlib import Path

@@ -3,8 +3,6 @@
 Source: HAProxy 2.6, configuration manual, `crt` and `ssl-load-extra-files`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import ssl

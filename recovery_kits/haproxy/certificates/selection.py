@@ -7,8 +7,6 @@ Invariants:
 - Among valid certificates with the same name and key type, the one that expires last is served.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ Invariants:
 - The stored copies survive a reboot, and only their owner can read them.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

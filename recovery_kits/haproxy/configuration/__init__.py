@@ -10,8 +10,6 @@ Invariants:
   The exception is `raw`, whose purpose is to add directives.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

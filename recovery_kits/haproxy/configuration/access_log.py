@@ -5,8 +5,6 @@ Invariants:
 - Entries are datagrams, which HAProxy drops if the receiver is slow or absent. The kit writes no log file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from recovery_kits.haproxy.parameters import HaproxyParameters

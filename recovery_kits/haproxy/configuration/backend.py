@@ -4,8 +4,6 @@ Invariant: only a failed connection attempt is retried, so a request that a back
 sent to another one.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

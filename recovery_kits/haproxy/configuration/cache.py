@@ -9,8 +9,6 @@ Invariants:
 - The backend receives the client's `Host`, and the client receives the backend's `Cache-Control` values.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Generates the directives for the error pages of a pool."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -5,8 +5,6 @@ Invariants:
 - After these directives, HAProxy's `src` is the real client, so rules, affinity and the log all use it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from recovery_kits.haproxy.parameters import HaproxyParameters

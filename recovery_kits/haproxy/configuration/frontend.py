@@ -1,7 +1,5 @@
 """Generates the `frontend` section of haproxy.cfg, which accepts clients and selects their pool."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Generates the sections of haproxy.cfg that apply to the whole process: `global`, `defaults` and `peers`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from agent.config.schema.balancer_pools import PoolTable

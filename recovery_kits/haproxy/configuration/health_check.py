@@ -3,8 +3,6 @@
 Sources: RFC 9113 (HTTP/2), RFC 7541 (HPACK), and the gRPC Health Checking Protocol.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

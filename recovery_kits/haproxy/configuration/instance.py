@@ -1,7 +1,5 @@
 """The files and sockets of one HAProxy instance, to which its configuration refers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Generates the frontend directives for the rules, which answer a request or select its pool."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

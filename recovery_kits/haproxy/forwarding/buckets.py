@@ -6,8 +6,6 @@ Invariants:
 - Adding or removing a target moves only the buckets that it gains or loses.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import struct

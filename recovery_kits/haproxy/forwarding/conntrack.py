@@ -6,8 +6,6 @@ list only from version 1.4.7.
 Source: include/uapi/linux/netfilter/nfnetlink_conntrack.h.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

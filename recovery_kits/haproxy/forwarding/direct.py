@@ -4,8 +4,6 @@ This node sees only the client's half of a connection, so it records the flows i
 using connection tracking. While a packet passes the rules, its mark holds the address of its target.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

@@ -7,8 +7,6 @@ Invariant: a condition that is not understood counts in the packet's favour, so 
 reported as missing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Collection, Iterator
@@ -31,7 +29,7 @@ async def missing_rule_findings(tools: Tools, packets: Collection[Packet]) -> li
     except IncompleteOutputError as error:
         problem = f"cannot check whether the firewall drops packets of this load balancer: {error}"
         return [Finding(problem, "check the firewall's rules by hand", note=True)]
-    except (CommandFailed, FileNotFoundError):
+    except CommandFailed, FileNotFoundError:
         return []  # Only root may read the firewall, and a proxy does not need nft.
     return [
         Finding(

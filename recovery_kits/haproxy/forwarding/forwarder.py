@@ -7,8 +7,6 @@ Invariants:
   every target dead, and its successor must still be able to continue them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

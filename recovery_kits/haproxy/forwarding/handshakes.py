@@ -6,8 +6,6 @@ client's half of a connection is enough evidence in every mode. After the first 
 one lookup.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 from recovery_kits.haproxy.forwarding.nftables import Table, render_chain

@@ -14,8 +14,6 @@ Source: include/uapi/linux/netfilter/nf_tables.h. The flag `persist` needs Linux
 netlink because `nft` knows it only from version 1.1.
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from contextlib import ExitStack, suppress

@@ -1,7 +1,5 @@
 """Finds settings of this host with which HAProxy's health checks pass, but forwarded packets are lost."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

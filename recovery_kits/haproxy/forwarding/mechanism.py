@@ -1,7 +1,5 @@
 """The interface of a forwarding mode, which defines the rules and the kernel's record of each flow."""
 
-from __future__ import annotations
-
 import socket
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence

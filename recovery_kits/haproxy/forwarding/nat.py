@@ -1,7 +1,5 @@
 """Forwarding by NAT. The source becomes the virtual address, so that the replies follow a failover."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Collection

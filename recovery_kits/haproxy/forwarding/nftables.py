@@ -5,8 +5,6 @@ Invariant: every change is one transaction, and touches no other table.
 Source: include/uapi/linux/netfilter/nf_tables.h.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import socket

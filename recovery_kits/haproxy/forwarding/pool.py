@@ -1,7 +1,5 @@
 """Connects packet forwarding to a pool: HAProxy's health checks and drains select the targets."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator, Sequence

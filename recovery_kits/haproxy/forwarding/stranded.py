@@ -1,7 +1,5 @@
 """Tracks the TCP connections whose target has died, and tickles their clients so that they notice."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from ipaddress import IPv4Address

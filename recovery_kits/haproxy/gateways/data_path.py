@@ -1,7 +1,5 @@
 """The kernel objects of one gateway: its tunnel, its guard table and, on the owner, the forwarding table."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -9,8 +9,6 @@ Invariants:
 - A tunnel that does not work is no failure of the resource. The owner then serves the clients alone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import re

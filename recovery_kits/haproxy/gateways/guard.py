@@ -1,7 +1,5 @@
 """The nftables table that every gateway has: it protects the tunnel, and keeps a standby passive."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from agent.config.toml.host_port import HostPort

@@ -5,8 +5,6 @@ proves the tunnel in both directions, the gateway's routes and firewall, and HAP
 TCP cannot send this SYN, because the virtual address is local on the owner.
 """
 
-from __future__ import annotations
-
 import secrets
 import socket
 import struct

@@ -1,7 +1,5 @@
 """The latest reports of the other gateways, and the traffic of all gateways together."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Mapping
 from typing import Any

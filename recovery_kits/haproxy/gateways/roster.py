@@ -7,8 +7,6 @@ Invariants:
 - A failed probe alone ends no connection, because a firewall may drop the probes and admit the clients.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 

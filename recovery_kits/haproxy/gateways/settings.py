@@ -1,7 +1,5 @@
 """The fixed settings of self-balancing, and the parameters that it requires."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from ipaddress import ip_address
 

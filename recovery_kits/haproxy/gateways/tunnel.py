@@ -5,8 +5,6 @@ Invariants:
 - Each load balancer has its own device, VXLAN ID and routing tables. No setting of another device changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import zlib
@@ -104,7 +102,7 @@ class Tunnel:
             return
         try:
             await self._run("unshare", "--net", "true")
-        except (CommandFailed, OSError):
+        except CommandFailed, OSError:
             return  # A container may allow the tunnel, but no namespace.
         commands = (f"link add {self.device} type vxlan id 1 dstport {TUNNEL_PORT}", "rule add lookup 1")
         await self._batch(commands, "unshare", "--net", "ip")

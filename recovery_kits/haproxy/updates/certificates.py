@@ -7,8 +7,6 @@ Invariants:
 Source: HAProxy 2.6, management guide, section 9.3.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

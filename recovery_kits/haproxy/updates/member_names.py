@@ -8,8 +8,6 @@ Invariants:
 - The last addresses of a name stay in use, also after a restart, while the name does not resolve.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

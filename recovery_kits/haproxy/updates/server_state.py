@@ -9,8 +9,6 @@ Invariants:
 Source: HAProxy 2.6, management guide, section 9.3, "show servers state".
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 

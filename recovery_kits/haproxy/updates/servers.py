@@ -9,8 +9,6 @@ Invariants:
 - The commands are derived from what HAProxy reports, so an interrupted update can be repeated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import re

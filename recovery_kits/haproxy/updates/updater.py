@@ -6,8 +6,6 @@ Invariants:
 - A configuration that `haproxy -c` rejects is never loaded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Mapping

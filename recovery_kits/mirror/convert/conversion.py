@@ -14,8 +14,6 @@ Invariants:
 - Only a replica that has every acknowledged write is converted back.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

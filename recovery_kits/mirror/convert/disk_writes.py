@@ -8,8 +8,6 @@ Invariants:
   if the caller has timed out. While the mapping has that exclusive claim, the mapping stays open instead.
 """
 
-from __future__ import annotations
-
 import os
 from uuid import UUID
 

@@ -4,8 +4,6 @@ Sources of the layouts: the kernel's Documentation/filesystems/ext4/super.rst, a
 fs/xfs/libxfs/xfs_format.h.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from typing import Final

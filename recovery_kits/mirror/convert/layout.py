@@ -14,8 +14,6 @@ Invariants:
 - The label is one line of text, so that an operator can map a snapshot with standard tools.
 """
 
-from __future__ import annotations
-
 import re
 import zlib
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ Invariants:
 - For a disk that was not converted, no method runs a program, so only converted disks need dmsetup.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A mirror's md array that can have a fine bitmap, in which case it runs on wrappers."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import shutil

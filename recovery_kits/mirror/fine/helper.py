@@ -1,7 +1,5 @@
 """The short-lived process that suspends a wrapper, either to change its table or to hold its requests."""
 
-from __future__ import annotations
-
 import json
 import os
 import select

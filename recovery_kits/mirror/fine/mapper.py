@@ -3,8 +3,6 @@
 Source: the kernel's include/uapi/linux/dm-ioctl.h and Documentation/admin-guide/device-mapper/statistics.rst.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -4,8 +4,6 @@ A crash of the source costs a resync of everything that the hot pages cover, so 
 load that needs it. The rates below assume one poll per second.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Mapping
 

@@ -8,8 +8,6 @@ Invariants:
 - A slot is reused only when its wrapper no longer exists.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -4,8 +4,6 @@ A page is identified by its position on the leg, in units of `PAGE`. A fine bitm
 MiB, which a *slot* on a RAM disk mirrors at the same offsets.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os
@@ -170,4 +168,4 @@ def _write_ones(leg: Device, pages: Collection[int], header: Header) -> None:
 def _runs(pages: Collection[int]) -> Iterator[range]:
     firsts = (page for page in sorted(pages) if page - 1 not in pages)
     ends = (page + 1 for page in sorted(pages) if page + 1 not in pages)
-    return map(range, firsts, ends)
+    return map(range, firsts, ends, strict=False)

@@ -1,7 +1,5 @@
 """Keeps the hot pages of a running array as the policy chooses them."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -3,8 +3,6 @@
 A leg is identified by its kernel name, such as "nvme1n1" or "nbd0".
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import fcntl
@@ -16,7 +14,7 @@ import sys
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 from agent.system.blocking import BlockingRunner
 from recovery_kits.contract import CommandFailed, Run
@@ -35,8 +33,6 @@ _TIMEOUT_S, _HELPER_TIMEOUT_S = 5.0, 30.0
 _RETRY_INTERVAL_S = 0.01
 _MAX_CALLS = 32  # The lock files allow one call for each leg.
 _WRITES_FIELD = 5  # in a line of dm-stats
-
-T = TypeVar("T")
 
 
 class Wrappers:
@@ -209,7 +205,7 @@ class Wrappers:
                     raise OSError(errno.EPIPE, f"the process that holds the requests to {leg} has exited")
             yield
 
-    async def _locked(
+    async def _locked[T](
         self,
         leg: str,
         work: Callable[[str, BinaryIO], T],

@@ -17,8 +17,6 @@ Invariants:
 - Every method may be interrupted, and every other method is idempotent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

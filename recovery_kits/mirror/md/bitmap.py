@@ -15,8 +15,6 @@ Sources: drivers/md/md-bitmap.h (bitmap_super_t and its comments), md_bitmap_rea
 drivers/md/md-bitmap.c, and md_update_sb in drivers/md/md.c.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from typing import Final

@@ -11,8 +11,6 @@ Invariants:
 - A seeded leg is marked as incomplete, so no release starts it before md has finished its resync.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import astuple, dataclass
 

@@ -3,8 +3,6 @@
 A fine bitmap can have a million runs of dirty chunks, and the set operations run on the event loop.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ Invariants:
 - The changed fields and the checksum are in the same sector, so a power failure cannot tear the superblock.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from recovery_kits.mirror.md.leg import Leg

@@ -5,8 +5,6 @@ Invariants:
   rewrites the whole block of an attached leg, and only under the block's lock.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

@@ -9,8 +9,6 @@ Invariants:
 - A mark expires only when the leg's `events_cleared` alone rules out a bitmap resync (see rejoin.py).
 """
 
-from __future__ import annotations
-
 import struct
 
 from recovery_kits.mirror.md.superblock import (

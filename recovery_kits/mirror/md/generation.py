@@ -11,8 +11,6 @@ Invariants:
 - A mark is valid only on the leg whose UUID it contains. A full resync gives a leg a new UUID.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

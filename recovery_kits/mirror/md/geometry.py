@@ -6,8 +6,6 @@ resync of a returning leg copies entire chunks, so small chunks make the resync 
 Source of the limits: choose_bm_space, validate_geometry1 and add_internal_bitmap1 in mdadm's super1.c.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The host note: a sector in which a leg's own node describes its volume and its state directory."""
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from uuid import UUID

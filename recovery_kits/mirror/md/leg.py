@@ -5,8 +5,6 @@ Invariants:
 - This module never writes to a device.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import mmap

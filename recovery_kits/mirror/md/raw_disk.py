@@ -1,7 +1,5 @@
 """Verified writes of metadata directly to a disk. Every function performs blocking I/O."""
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

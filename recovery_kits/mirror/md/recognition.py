@@ -4,8 +4,6 @@ Invariants:
 - A disk is never written to unless it is blank or is a leg of this mirror's array.
 """
 
-from __future__ import annotations
-
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.generation import Rollback, find_rollback
 from recovery_kits.mirror.md.leg import Leg

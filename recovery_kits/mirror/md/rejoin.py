@@ -38,8 +38,6 @@ Two cases are not detected:
   coincidence.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from recovery_kits.mirror.md.bitmap import Bitmap

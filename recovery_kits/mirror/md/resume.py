@@ -9,8 +9,6 @@ Invariants:
 - The flag and the checksum are in the same sector, so a power failure cannot cause a torn superblock.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

@@ -8,8 +8,6 @@ Sources of the layout: the kernel's include/uapi/linux/raid/md_p.h (struct mdp_s
 drivers/md/md.c (calc_sb_1_csum, super_1_sync).
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from enum import Enum, IntFlag

@@ -6,8 +6,6 @@ Invariants:
 Source: the kernel's Documentation/admin-guide/md.rst.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import suppress

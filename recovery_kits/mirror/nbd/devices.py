@@ -14,8 +14,6 @@ Every netlink request runs in a worker thread, because a request that hangs in t
 Source: include/uapi/linux/nbd-netlink.h, drivers/block/nbd.c.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os
@@ -23,7 +21,6 @@ import socket
 from collections.abc import Callable
 from pathlib import Path
 from types import TracebackType
-from typing import TypeVar
 
 from agent.system.blocking import BlockingRunner
 from recovery_kits.linux.exhaustion import list_matching
@@ -44,8 +41,6 @@ _CHANGE_TIMEOUT_S = 10.0
 # asyncio's shared thread pool may be full of calls that wait for the mirror that a request would unblock.
 # Each request has a shorter timeout of its own.
 _NETLINK = BlockingRunner("the NBD driver", timeout_s=3_600.0, max_pending=256)
-
-T = TypeVar("T")
 
 
 async def connect(
@@ -201,7 +196,7 @@ class DeadLinkListener:
         return self._dead_indexes.pop(0)
 
 
-async def _run_in_thread(timeout_s: float, subject: str, request: Callable[[], T]) -> T:
+async def _run_in_thread[T](timeout_s: float, subject: str, request: Callable[[], T]) -> T:
     """Run a blocking netlink request in a worker thread. Raises NbdError on failure or after `timeout_s`."""
     try:
         async with asyncio.timeout(timeout_s):

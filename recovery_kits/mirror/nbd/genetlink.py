@@ -5,8 +5,6 @@ A command blocks until the kernel has executed it, so send commands from a worke
 Source: include/uapi/linux/genetlink.h; Documentation/userspace-api/netlink/intro.rst.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 import struct

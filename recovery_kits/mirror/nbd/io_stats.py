@@ -6,8 +6,6 @@ Invariants:
 Source: Documentation/block/stat.rst.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from pathlib import Path
 from typing import NamedTuple

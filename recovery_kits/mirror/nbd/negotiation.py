@@ -8,8 +8,6 @@ Invariants:
 - The number and the size of the server's replies are bounded.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -10,8 +10,6 @@ not report it. A server that reports it makes three guarantees:
 - In async mode, a flush is a barrier: no later request starts until every earlier one has succeeded.
 """
 
-from __future__ import annotations
-
 import struct
 from enum import IntFlag
 

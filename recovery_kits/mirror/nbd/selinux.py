@@ -11,8 +11,6 @@ Invariants:
 - A policy that refuses the label does not prevent the connection.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -5,8 +5,6 @@ Invariants:
 - No more bytes are read than the caller requested, so the socket can be handed over at a message boundary.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket
@@ -15,12 +13,9 @@ import struct
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from ipaddress import ip_address
-from typing import TypeVar
 
 from recovery_kits.mirror.nbd import selinux
 from recovery_kits.mirror.nbd.protocol import NbdError
-
-T = TypeVar("T")
 
 
 class Wire:
@@ -88,7 +83,7 @@ class Wire:
             missing = missing[count:]
         return bytes(data)
 
-    async def _call_when_ready(self, operation: Callable[..., T], *args: object, writes: bool) -> T:
+    async def _call_when_ready[T](self, operation: Callable[..., T], *args: object, writes: bool) -> T:
         """Call a non-blocking socket operation until it succeeds, waiting for readiness between attempts.
 
         `writes` selects whether to wait until the socket is writable or readable. TLS can ask for the

@@ -8,8 +8,6 @@ the target can write in half of `max_lag_time`.
 A target can be limited by its throughput, its IOPS or the latency of a barrier, so each has its own rate.
 """
 
-from __future__ import annotations
-
 from recovery_kits.mirror.relay.backlog import LagLimit, Load
 
 _MIN_HORIZON_MS = 500

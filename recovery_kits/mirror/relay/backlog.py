@@ -10,8 +10,6 @@ Invariants:
   disk.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import mmap
@@ -92,7 +90,7 @@ class LagReport:
         try:
             values = json.loads(path.read_text())
             return cls(**{field.name: values[field.name] for field in fields(cls) if field.name in values})
-        except (OSError, ValueError, TypeError):
+        except OSError, ValueError, TypeError:
             return None
 
 

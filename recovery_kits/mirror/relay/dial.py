@@ -1,7 +1,5 @@
 """Connects a relay to the target's disk server and negotiates the export, over TLS if configured."""
 
-from __future__ import annotations
-
 import os
 import ssl
 

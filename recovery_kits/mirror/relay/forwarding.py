@@ -5,8 +5,6 @@ times as long, and that delay would be added to every write to the mirror. TCP_C
 little, and can double the CPU time of large writes if the congestion control paces packets, as BBR does.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 import ssl

@@ -5,8 +5,6 @@ settings contain a private key, so they are sent over a private Unix socket. The
 different releases, so the JSON keys must not change.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass, field
 from typing import Any

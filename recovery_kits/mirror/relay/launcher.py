@@ -7,8 +7,6 @@ Invariants:
   long, and loading Python and TLS can take seconds on a busy host.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import secrets

@@ -4,8 +4,6 @@ The relay reads its settings from the agent, connects to the target, and reports
 NBD traffic until either side closes the connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -7,8 +7,6 @@ Invariants:
 - A process is signalled through a pidfd, and only if it has the record open after the pidfd was opened.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

@@ -11,8 +11,6 @@ Invariants:
 - When the kernel disconnects, the backlog is still sent. The report says "drained" only after that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import deque

@@ -9,8 +9,6 @@ Invariants:
 - A lost record costs at most a new attachment. It never makes a leg pass as in sync.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from recovery_kits.mirror.md.sysfs import MemberState
@@ -25,7 +23,7 @@ class Attachment:
         self._log = log
         try:
             self._membership = int(self._path.read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self._membership = 0
 
     def matches(self, member: MemberState) -> bool:

@@ -11,8 +11,6 @@ Invariants:
 Source: md_do_sync in the kernel's drivers/md/md.c, and RESYNC_DEPTH in drivers/md/raid1.c.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from agent.core.ids import Instant

@@ -1,7 +1,5 @@
 """Estimates how much data a resync would copy if the source crashed now."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

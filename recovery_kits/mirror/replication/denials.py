@@ -3,8 +3,6 @@
 The evidence comes from the kernel's log, because Red Hat's policy keeps this denial out of the audit log.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

@@ -11,8 +11,6 @@ Invariants:
 - The position is on every leg (see md/blank_space.py), so that any new source continues from it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import asynccontextmanager

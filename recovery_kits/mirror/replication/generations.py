@@ -6,8 +6,6 @@ Invariants:
 - No write and no move waits for a generation, and a failure only delays the next one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import time
@@ -89,7 +87,7 @@ class GenerationWriter:
             self._is_due = False
             try:
                 await self._advance()
-            except (OSError, asyncio.CancelledError):
+            except OSError, asyncio.CancelledError:
                 self.request()
                 raise
         if self._voters is not None:

@@ -10,8 +10,6 @@ Invariants:
 - After a failure, the old connection either still works or is dead, which the leg controller then handles.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections.abc import Awaitable, Callable

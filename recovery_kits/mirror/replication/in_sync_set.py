@@ -6,8 +6,6 @@ Invariants:
   included it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 

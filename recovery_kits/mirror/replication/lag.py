@@ -9,8 +9,6 @@ Invariants:
   had accepted by then.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

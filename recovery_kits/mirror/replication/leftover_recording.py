@@ -12,8 +12,6 @@ Invariants:
   the remaining legs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import re
@@ -57,7 +55,7 @@ def read_subject(directory: Path) -> Subject | None:
     """Return the subject of the record in `directory`, or None if it is missing or invalid."""
     try:
         return decode_json((directory / "subject").read_bytes(), type=Subject)
-    except (FileNotFoundError, msgspec.DecodeError):
+    except FileNotFoundError, msgspec.DecodeError:
         return None
 
 

@@ -10,8 +10,6 @@ Invariants:
   the current bitmap still describes (see md/rejoin.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections.abc import Awaitable, Callable

@@ -9,8 +9,6 @@ Invariants:
 - Delays during a reconnection, a resync or a gap in polling never mark a leg as slow.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from agent.core.ids import Instant, later

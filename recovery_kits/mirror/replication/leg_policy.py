@@ -9,8 +9,6 @@ Invariants:
 - A replica is in the in-sync set only while md reports its leg as in sync.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum
 

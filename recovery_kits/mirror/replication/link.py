@@ -8,8 +8,6 @@ Invariants:
   mode, the kernel's request timeout ends the send.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

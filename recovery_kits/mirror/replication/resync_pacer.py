@@ -13,8 +13,6 @@ Invariants:
 Source: md_do_sync in the kernel's drivers/md/md.c.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

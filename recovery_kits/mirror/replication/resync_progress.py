@@ -7,8 +7,6 @@ into the number of bytes that remain to be copied.
 Source: md_do_sync and sync_completed_show in the kernel's drivers/md/md.c.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -5,8 +5,6 @@ Invariants:
 - A full resync yields to a bitmap-based resync, which restores an in-sync replica sooner.
 """
 
-from __future__ import annotations
-
 
 class ResyncQueuedError(Exception):
     """Raised when a leg cannot be resynced yet, because another target's resync goes first."""

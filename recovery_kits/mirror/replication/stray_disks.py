@@ -9,8 +9,6 @@ Invariants:
   target then gets a full resync, even if the agent is killed in between.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Collection
 

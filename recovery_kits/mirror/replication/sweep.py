@@ -12,8 +12,6 @@ Invariants:
 Source: bitmap_endwrite and __bitmap_start_sync in the kernel's drivers/md/md-bitmap.c.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

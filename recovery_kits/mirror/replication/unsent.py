@@ -12,8 +12,6 @@ Invariants:
 - Each save raises the file's serial number, by which host_state.py recognizes a lost or restored file.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json
@@ -134,7 +132,7 @@ class UnsentWrites:
             return None
         try:
             return list(read_marked_regions(self._node_directory(node) / name / "record"))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     def unsent_chunks(self, node: str, data_offset_bytes: int, chunk_bytes: int) -> Chunks | None:

@@ -15,8 +15,6 @@ Invariants:
 The process has one thread, because it forks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -5,8 +5,6 @@ disk I/O has completed. Waiting for the process therefore proves that it cannot 
 is a fork of the listener, which lets it continue the TLS session that the listener has established.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import socket

@@ -7,8 +7,6 @@ with FUA and completes with its own result.
 Source: io_setup(2), io_submit(2), io_getevents(2), include/uapi/linux/aio_abi.h.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import fcntl

@@ -5,8 +5,6 @@ modification time of the peers file is therefore a lease: the agent renews it on
 renews it while a client is connected. An agent that starts later starts the server again.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The settings of one disk server: its command-line argument and the files in its runtime directory."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import asdict, dataclass, replace
@@ -49,7 +47,7 @@ class Export:
         """Return whether the peers file lists this address. An unreadable file admits no client."""
         try:
             return replace(self, peers=read_peers(directory) or self.peers).admits(address)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
 
     @property

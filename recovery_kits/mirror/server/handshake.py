@@ -7,8 +7,6 @@ Invariants:
 - The number and the length of a client's options are bounded.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Callable

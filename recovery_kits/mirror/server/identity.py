@@ -4,8 +4,6 @@ A connection process is a fork of the listener, so both have the same command li
 process name, /proc/PID/comm, which a process keeps while it exits and waits for outstanding disk I/O.
 """
 
-from __future__ import annotations
-
 import ctypes
 from contextlib import suppress
 from pathlib import Path

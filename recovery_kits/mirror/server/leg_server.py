@@ -10,8 +10,6 @@ Invariants:
 - A server counts as stopped only when none of its processes can write to the disk any more.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil
@@ -148,7 +146,7 @@ class DiskServer:
                 if peers
                 else process.export_json
             )
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     async def _processes(self) -> list[ServerProcess]:

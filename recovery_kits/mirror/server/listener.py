@@ -9,8 +9,6 @@ Invariants:
   or to assemble an array from it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

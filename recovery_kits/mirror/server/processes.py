@@ -12,8 +12,6 @@ Releases 0.1.0 and 0.2.0 serve each connection with nbdkit. Such a server outliv
 write to a promoted disk, so it is recognised as well.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -11,8 +11,6 @@ Invariants:
 - Memory is bounded. When the disk stalls or the client does not read, the server stops reading.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import select
@@ -153,7 +151,7 @@ class Transmission:
                 if not (count := recv_into(missing)):
                     raise ConnectionError("the client closed the connection")
                 missing = missing[count:]
-        except (BlockingIOError, ssl.SSLWantReadError):
+        except BlockingIOError, ssl.SSLWantReadError:
             self._read_event = select.POLLIN
         except ssl.SSLWantWriteError:
             self._read_event = select.POLLOUT
@@ -274,7 +272,7 @@ class Transmission:
         try:
             while self._output:
                 del self._output[: self._sock.send(self._output)]
-        except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError:
             pass
 
     @staticmethod

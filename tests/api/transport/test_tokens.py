@@ -1,7 +1,5 @@
 """Tests that console tokens are rejected if they are signed with another key, modified or expired."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

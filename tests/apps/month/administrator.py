@@ -6,8 +6,6 @@ Invariants:
   the service only after `kage ready` has succeeded. After a missed change, both nodes are repaired by hand.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import threading

@@ -1,7 +1,5 @@
 """The changes that an administrator makes to each application, and the requests that reveal them."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Runs the second month of several applications at once, as hierarchies of one cluster."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Rebuilds real Debian packages as updates, with a higher version and a change that a client can see."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import shutil

@@ -7,8 +7,6 @@ Invariants:
 - The test runs no remedy.
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 import time

@@ -1,7 +1,5 @@
 """A cluster with a pager, whose two nodes differ as hosts do that were set up and maintained by hand."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import replace

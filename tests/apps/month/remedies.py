@@ -1,7 +1,5 @@
 """Reads the remedies of `kage ready` as an administrator does."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Tests the verdicts on changes against hosts in memory, and how remedies are read."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.apps.hierarchy import problems

@@ -1,7 +1,5 @@
 """The steps from which faults, repairs and harmless events are composed."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

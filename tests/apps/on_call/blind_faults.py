@@ -4,8 +4,6 @@ Each cause and its patterns were written before the product's output was seen. A
 it has one, describes a misleading error or fact nearby.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from tests.apps.catalogue import CURL, Application

@@ -3,8 +3,6 @@
 Run it in a node's network namespace with `python -m tests.apps.on_call.browser LINK [DIRECTORY]`.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """A cluster with one protected application, a small data disk and a pager, as its operator sees it."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

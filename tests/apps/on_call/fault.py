@@ -1,7 +1,5 @@
 """The row type of the catalogues of faults."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from tests.apps.on_call.actions import Action

@@ -4,8 +4,6 @@ A row's patterns describe what an operator needs to read in order to know the ca
 cause, and must not be adapted to the product's wording.
 """
 
-from __future__ import annotations
-
 from tests.apps.on_call import actions, setups
 from tests.apps.on_call.actions import boot, cut_power, on, on_both, outside
 from tests.apps.on_call.blind_faults import BLIND_FAULTS

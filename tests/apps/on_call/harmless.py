@@ -1,7 +1,5 @@
 """The catalogue of harmless events, which must page nobody."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from tests.apps.on_call import actions, setups

@@ -1,7 +1,5 @@
 """The rules for the texts that the operator gets."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Sequence

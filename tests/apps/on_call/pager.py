@@ -3,8 +3,6 @@
 Run it with `python -m tests.apps.on_call.pager DIRECTORY`, where the directory has its certificate and key.
 """
 
-from __future__ import annotations
-
 import json
 import ssl
 import sys

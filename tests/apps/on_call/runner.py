@@ -5,8 +5,6 @@ failures. A cluster mostly waits, so several may run at once. Each has its own p
 because the names of a container's control groups are unique only for one process ID and host name.
 """
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import shutil

@@ -1,7 +1,5 @@
 """The applications that the faults and the harmless events happen to."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from tests.apps import catalogue

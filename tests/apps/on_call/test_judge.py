@@ -1,7 +1,5 @@
 """Tests the rules of `make test-apps ARGS=--on-call`, and the patterns of its catalogue."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Sets up a story in systemd containers, with one hierarchy for each application."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace

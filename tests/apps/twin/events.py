@@ -1,7 +1,5 @@
 """The ordinary events of a server's life. To add one, write its action and give it a row in `EVENTS`."""
 
-from __future__ import annotations
-
 import random
 import shlex
 import time

@@ -1,7 +1,5 @@
 """The two sides of the comparison. They have the same interface, so an event is written once for both."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from contextlib import AbstractContextManager

@@ -7,8 +7,6 @@ Invariants:
 - The cluster fails no command, and restarts nothing that keeps running on the twin.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait

@@ -1,7 +1,5 @@
 """Tests that a story detects each way in which a cluster can be worse than its twin."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

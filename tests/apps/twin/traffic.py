@@ -1,7 +1,5 @@
 """The client that sends each request to both sides, and remembers their answers."""
 
-from __future__ import annotations
-
 import re
 import threading
 import time

@@ -1,7 +1,5 @@
 """The applications that have a twin, with the scripts that make them busy or slow."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from tests.apps import catalogue

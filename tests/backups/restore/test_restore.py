@@ -1,7 +1,5 @@
 """The procedure of `kage mirror restore` on plain directories, with a kill at every step."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The modes of `kage mirror restore` with a scripted agent and account, and the refusals of each."""
 
-from __future__ import annotations
-
 import errno
 import json
 import shutil

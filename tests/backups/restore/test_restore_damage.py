@@ -1,7 +1,5 @@
 """Restores over real filesystems that are damaged, read-only or full, and the creation of new ones."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from contextlib import nullcontext

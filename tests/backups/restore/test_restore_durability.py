@@ -1,7 +1,5 @@
 """What a restore has made durable before each step that relies on it, and where it writes its journal."""
 
-from __future__ import annotations
-
 import os
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """`kage mirror restore --new-filesystem` with real agents in virtual time, and directories as disks."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

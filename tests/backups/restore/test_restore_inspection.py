@@ -1,7 +1,5 @@
 """Restores of a backup that differs from today's cluster, dry runs, and the backup's manifest."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

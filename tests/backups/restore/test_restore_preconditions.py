@@ -1,7 +1,5 @@
 """The conditions under which a restore may begin or continue, and move the files of the mirrors."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The copy of a backup's files: its fidelity, its parallel reads, and its continuation."""
 
-from __future__ import annotations
-
 import os
 import threading
 from random import Random

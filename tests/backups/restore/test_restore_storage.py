@@ -1,7 +1,5 @@
 """The layout of a restore, and its checks of volumes, devices and backups, without AWS or real mounts."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import io

@@ -1,7 +1,5 @@
 """The temporary volumes of `kage mirror restore`: EC2 with the role's policy, and loop devices."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

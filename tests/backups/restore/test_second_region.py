@@ -4,8 +4,6 @@ The schedule, the copies and the restore are real, and each cluster has only its
 directories stand for the mirrors, and the content of a snapshot is the file `db/table` at that time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shlex

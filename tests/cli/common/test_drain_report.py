@@ -1,7 +1,5 @@
 """Tests of what a move command reports about a load balancer's drain."""
 
-from __future__ import annotations
-
 import time
 from unittest.mock import Mock
 

@@ -2,8 +2,6 @@
 needed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Iterator

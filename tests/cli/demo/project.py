@@ -1,7 +1,5 @@
 """A user's project for `kage demo FILE`: a configuration, scripts and an application that tests break."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests `kage demo` as a process, with real agents."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests `kage demo FILE` as a process, with real agents in their sandboxes."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

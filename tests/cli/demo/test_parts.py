@@ -1,7 +1,5 @@
 """Tests the parts of `kage demo` that need no running cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

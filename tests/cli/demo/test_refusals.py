@@ -1,7 +1,5 @@
 """Tests that `kage demo FILE` refuses, with the cause and a remedy, before it starts a node."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests the configuration that `kage demo FILE` derives for its agents."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of `kage lab check` against the AWS test server, with simulated agents and a simulated client."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests of the write probe, run as the shell command that the client instance receives."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

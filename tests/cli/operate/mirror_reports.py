@@ -1,7 +1,5 @@
 """Reports and terminal input for the tests of the mirror commands."""
 
-from __future__ import annotations
-
 import dataclasses
 import io
 

@@ -2,8 +2,6 @@
 pools in `kage status`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Tests that a move names the other processes that it terminates, and spares the operator's shell."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests of `kage cache purge`, and of the hit rate in `kage pools` and the metrics."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.api.reports import AnswerReport

@@ -1,7 +1,5 @@
 """Tests of `kage config edit` on a virtual cluster, with a scripted editor and scripted answers."""
 
-from __future__ import annotations
-
 import io
 import json
 import tempfile

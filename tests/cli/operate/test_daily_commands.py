@@ -1,7 +1,5 @@
 """Tests of `kage switchover`, `start`, `stop`, `restart` and `node list` on a virtual cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -2,8 +2,6 @@
 plan predicts a failure.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import time

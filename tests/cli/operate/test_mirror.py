@@ -2,8 +2,6 @@
 source node.
 """
 
-from __future__ import annotations
-
 import json
 
 import pytest

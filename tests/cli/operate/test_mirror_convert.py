@@ -1,7 +1,5 @@
 """`kage mirror convert` and `unconvert`, through the API to a fake agent."""
 
-from __future__ import annotations
-
 import io
 import json
 

@@ -2,8 +2,6 @@
 a newer one.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 

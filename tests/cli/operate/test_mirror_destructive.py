@@ -2,8 +2,6 @@
 confirmation.
 """
 
-from __future__ import annotations
-
 import io
 import shlex
 import time

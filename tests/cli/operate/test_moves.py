@@ -1,7 +1,5 @@
 """Tests that every command that moves a hierarchy reports the same result, on a virtual cluster."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that `kage plan switchover` predicts a refusal only if the command would be refused."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from unittest.mock import Mock
 

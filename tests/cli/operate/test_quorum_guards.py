@@ -2,8 +2,6 @@
 remaining votes.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

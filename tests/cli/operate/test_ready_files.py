@@ -1,7 +1,5 @@
 """Tests that `kage ready --accept` points out an entry that matches nothing."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

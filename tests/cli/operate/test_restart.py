@@ -1,7 +1,5 @@
 """Tests of `kage restart` with interruptions, failures and concurrent commands, on a virtual cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

@@ -2,8 +2,6 @@
 dependency order.
 """
 
-from __future__ import annotations
-
 import pytest
 from msgspec import structs
 

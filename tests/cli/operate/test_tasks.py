@@ -1,7 +1,5 @@
 """Tests for `kage tasks`, `kage accept` and `kage deny`, which list and decide pending operator approvals."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.api.reports import AnswerReport, TaskView

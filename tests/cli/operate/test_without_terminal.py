@@ -1,7 +1,5 @@
 """Tests that the agents finish operations whose command has been killed, on a virtual cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -2,8 +2,6 @@
 running cluster.
 """
 
-from __future__ import annotations
-
 import os
 import pty
 import re

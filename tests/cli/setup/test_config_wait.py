@@ -1,7 +1,5 @@
 """Tests that `kage config` follows a pending change, and that its exit code and JSON state the result."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that `kage upgrade --plan` lists the defaults that release 0.7.0 does not derive."""
 
-from __future__ import annotations
-
 import tomllib
 from unittest.mock import AsyncMock, Mock
 

@@ -1,7 +1,5 @@
 """Tests for the output, exit codes and error messages of `kage doctor` and `kage iam-policy`."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that `kage doctor` recommends the conversion of a coarse bitmap."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock
 
 import pytest

@@ -2,8 +2,6 @@
 only the marked values.
 """
 
-from __future__ import annotations
-
 import io
 import tomllib
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Tests that `kage upgrade --plan` lists the data that would stay behind."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock

@@ -1,7 +1,5 @@
 """Tests that `kage doctor` warns about load balancers that are behind an untrusted proxy."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import AsyncMock
 

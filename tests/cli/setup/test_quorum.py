@@ -1,7 +1,5 @@
 """Tests that `kage quorum force` states its risk and obtains confirmation before it changes anything."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that `kage upgrade --plan` names the changelog's required actions."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

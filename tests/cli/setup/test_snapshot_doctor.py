@@ -1,7 +1,5 @@
 """The checks of `kage doctor` for backups, against the mock account under the printed IAM policy."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 

@@ -1,7 +1,5 @@
 """Tests of `kage node`, `kage check` and `kage doctor` for workers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import tomllib

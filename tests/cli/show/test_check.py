@@ -1,7 +1,5 @@
 """Tests that `kage status --check`, `--watch`, `kage report` and the metrics show the same health state."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

@@ -2,8 +2,6 @@
 from any node.
 """
 
-from __future__ import annotations
-
 import json
 from argparse import ArgumentTypeError
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Tests of `kage logs`, with a `journalctl` that prints its arguments."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

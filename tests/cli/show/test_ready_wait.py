@@ -1,7 +1,5 @@
 """Tests for `kage ready --wait` and `--wait-in-sync`, on a clock that only the polling advances."""
 
-from __future__ import annotations
-
 import json
 from itertools import chain, cycle, repeat
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests for `kage support`, which collects diagnostics in one archive without any secrets."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

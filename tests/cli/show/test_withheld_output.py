@@ -1,7 +1,5 @@
 """Tests for the removal of applications' output from the agent's log in a support bundle."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -2,8 +2,6 @@
 cluster node.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock

@@ -1,7 +1,5 @@
 """Tests for the rendering of `kage status` and `kage node list`. The expected texts are in golden/."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Helpers that cut a node off from the backends and wait for the nodes' reachability reports."""
 
-from __future__ import annotations
-
 from tests.cluster.cluster import TIMEOUT_S, Cluster
 from tests.machines.lab import NODES
 from tests.machines.load_balancers import BACKEND_PORT

@@ -1,7 +1,5 @@
 """Tests that services keep running while their agents crash, stop and restart."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

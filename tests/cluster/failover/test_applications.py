@@ -1,7 +1,5 @@
 """Tests local recovery and failover when applications crash, hang or cannot be restarted."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest
@@ -120,5 +118,5 @@ def _sleepers(cluster: Cluster) -> list[int]:
 def _command_line(pid: int) -> bytes:
     try:
         return Path(f"/proc/{pid}/cmdline").read_bytes()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return b""

@@ -1,7 +1,5 @@
 """Tests that a client that waits on an idle connection notices a switchover and a failover."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

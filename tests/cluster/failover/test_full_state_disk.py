@@ -1,7 +1,5 @@
 """Tests a node whose state directory is on a full disk."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.cluster import SCRIPT, TIMEOUT_S, Cluster, now_ms

@@ -1,7 +1,5 @@
 """Tests takeovers and handovers while a node's firewall drops all inbound traffic, or only TCP."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

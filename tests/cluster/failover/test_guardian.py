@@ -1,7 +1,5 @@
 """Tests that the guardian process fences a node in time when its agent hangs, is killed or is stopped."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path
@@ -179,7 +177,7 @@ def _guardians(cluster: Cluster, node: str) -> list[int]:
 def _name(pid: int) -> str:
     try:
         return Path(f"/proc/{pid}/comm").read_text().strip()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return ""  # The process has exited.
 
 

@@ -1,7 +1,5 @@
 """Tests the cluster's response to comm path failures, network partitions and a removed virtual IP address."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from statistics import median

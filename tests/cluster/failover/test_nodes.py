@@ -1,7 +1,5 @@
 """Tests failover, drills, switchback and cold starts when nodes lose power and return."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.api.event_filter import MAX_LIMIT, HistoryQuery

@@ -3,8 +3,6 @@
 At most one node may run the hierarchy, and one must run it whenever a majority is available.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Tests that a hierarchy fails over to a node that reaches more backends, and otherwise stays in place."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of an application that an administrator starts on the standby."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests switchovers and the `in-service` and `out-of-service` commands."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.cluster import TAGS, Cluster, now_ms

@@ -2,8 +2,6 @@
 check.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 `python -m tests.bench zones` runs the whole matrix.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.bench import zones

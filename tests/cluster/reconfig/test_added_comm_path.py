@@ -1,7 +1,5 @@
 """Tests adding a comm path to a running cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.cluster import Cluster

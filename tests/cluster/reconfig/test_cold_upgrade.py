@@ -1,7 +1,5 @@
 """Tests that the current agents continue on the state that the agents of each release have stored."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests configuration changes in a running cluster."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

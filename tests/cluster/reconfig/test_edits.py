@@ -5,8 +5,6 @@ is rejected first. `KAGE_EDITS=all` combines every edit with every restart order
 one agent can validate without its peer are omitted; tests/reconfig/test_edits.py covers them.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass

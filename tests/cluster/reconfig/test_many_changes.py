@@ -1,7 +1,5 @@
 """Tests that random configuration changes yield one consistent history despite partitions and agent kills."""
 
-from __future__ import annotations
-
 import os
 import random
 import re

@@ -3,8 +3,6 @@
 The agents and servers are real. The mirror is never created, so each node serves a blank disk.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 

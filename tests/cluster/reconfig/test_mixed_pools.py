@@ -1,7 +1,5 @@
 """Tests drains, rule switches and a managed pool while some agents run an earlier release."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from collections.abc import Iterator

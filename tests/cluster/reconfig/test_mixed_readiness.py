@@ -1,7 +1,5 @@
 """Tests that this release and the previous one compare the same files without a false difference."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.api.requests.files import FileRequest

@@ -1,7 +1,5 @@
 """Tests a rolling restart that outlasts a lease while one of three nodes is dead, so every vote is needed."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.reconfig.three_nodes import FIRST, SECOND, THIRD, ThreeNodeCluster

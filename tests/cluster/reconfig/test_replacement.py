@@ -1,7 +1,5 @@
 """Tests replacing a permanently lost host, or the arbiter, while the service runs."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Tests a rolling upgrade from the previous release to this one, and back, while the service runs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Tests the refusal of a taken address with real agents on an Ethernet, also beside the previous release."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.api.requests.overrides import TAKE_ADDRESS

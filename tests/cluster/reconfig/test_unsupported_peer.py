@@ -1,7 +1,5 @@
 """Tests a current agent beside a running agent of 0.6.0, as an installation with pip can leave them."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.cluster import Cluster

@@ -1,7 +1,5 @@
 """A three-node test cluster with a spare host that can join as a fourth node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tests.machines.large_cluster import VOTERS, LargeCluster

@@ -1,7 +1,5 @@
 """Tests a clone of a node: an instance launched from the node's image, with its name, key and state."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

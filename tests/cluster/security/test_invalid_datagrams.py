@@ -1,7 +1,5 @@
 """Tests that the agent drops invalid, replayed and truncated datagrams on its comm paths."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

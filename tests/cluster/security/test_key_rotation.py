@@ -1,7 +1,5 @@
 """Tests rotation of the cluster key in a running cluster."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that the cluster lab runs without privileges if the kernel allows user namespaces."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

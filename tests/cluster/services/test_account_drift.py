@@ -1,7 +1,5 @@
 """Tests with real agents and a real client in which another tool reverts the settings of the AWS account."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -1,7 +1,5 @@
 """Tests with real agents that an Elastic IP, a DNS record and a health check endpoint follow the owner."""
 
-from __future__ import annotations
-
 import json
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests what clients of a load balancer experience when backends and balancer nodes fail and return."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator, Mapping
 

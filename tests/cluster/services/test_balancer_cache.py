@@ -1,7 +1,5 @@
 """Tests a load balancer's cache with real agents."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.api.reports.balancers import PoolDetails

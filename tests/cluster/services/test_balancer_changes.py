@@ -1,7 +1,5 @@
 """Tests changes of running load balancers, their firewall and their release, with real traffic."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 from collections.abc import Callable, Iterator

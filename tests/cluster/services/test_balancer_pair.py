@@ -1,7 +1,5 @@
 """Tests an active-active pair of load balancers, each with its own virtual IP address."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests a switchover to a node whose firewall rejects the clients, although its local checks pass."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.cluster import RESOURCE, TIMEOUT_S, Cluster

@@ -4,8 +4,6 @@ Set KAGE_PAGES=all to run axe-core in both themes at both sizes, and KAGE_SCREEN
 screenshot of each view.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that forwarded connections survive moves of the load balancer, with clients that never reconnect."""
 
-from __future__ import annotations
-
 import signal
 import time
 from collections import Counter

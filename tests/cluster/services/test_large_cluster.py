@@ -1,7 +1,5 @@
 """Tests a large cluster of two database nodes, two load balancers and 12 workers, each on its own host."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.machines.client import now_s

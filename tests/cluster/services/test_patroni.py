@@ -1,7 +1,5 @@
 """Tests examples/patroni with a real Patroni: the route and the address follow the primary."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

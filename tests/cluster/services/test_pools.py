@@ -1,7 +1,5 @@
 """Tests a pool of Apache instances on workers behind HAProxy, under continuous client load."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -3,8 +3,6 @@
 Each node has its own /etc, /usr and /var. A directory that both nodes see stands in for the mirror.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Tests of self-balancing with three real agents, and with clients that never reconnect."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections import Counter

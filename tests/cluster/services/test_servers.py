@@ -4,8 +4,6 @@
 represents the databases.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import suppress

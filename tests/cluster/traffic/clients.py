@@ -1,7 +1,5 @@
 """HTTPS and WebSocket clients of `wsgi_site` that never retry, and that give each request a unique ID."""
 
-from __future__ import annotations
-
 import base64
 import http.client
 import os

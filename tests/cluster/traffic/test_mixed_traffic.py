@@ -3,8 +3,6 @@
 gunicorn is stopped with SIGKILL, so only the drain protects the requests in flight.
 """
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import tempfile

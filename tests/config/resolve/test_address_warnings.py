@@ -3,8 +3,6 @@
 No health check finds this mistake, because each of the two resources works by itself.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from agent.config.load import parse

@@ -2,8 +2,6 @@
 address.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from agent.config.errors import ConfigError

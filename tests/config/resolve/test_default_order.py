@@ -1,7 +1,5 @@
 """Tests of the order that a hierarchy gets where `depends_on` omits it."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from random import Random

@@ -2,8 +2,6 @@
 configurations.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from agent.config.resolve.membership import rolling_restart_blockers

@@ -1,7 +1,5 @@
 """Tests of how the keys `waits_for` and `avoid` are loaded."""
 
-from __future__ import annotations
-
 from agent.core.ids import HierarchyId
 from tests.config.parsing import parsed
 

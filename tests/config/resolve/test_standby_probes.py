@@ -1,7 +1,5 @@
 """Tests of which resources standbys probe, and of the hierarchy keys that select them."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.config.errors import ConfigError

@@ -1,7 +1,5 @@
 """Tests that `find_lines` finds the same keys as tomllib, and the correct line of each key."""
 
-from __future__ import annotations
-
 import tomllib
 from typing import Any
 

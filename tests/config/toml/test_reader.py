@@ -1,7 +1,5 @@
 """Tests of reading a TOML table into a kit's parameter dataclass."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Interface, IPv6Interface

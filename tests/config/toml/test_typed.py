@@ -1,7 +1,5 @@
 """Seeded property tests of the parsers for typed values."""
 
-from __future__ import annotations
-
 import re
 from ipaddress import IPv4Address, IPv6Address
 from random import Random

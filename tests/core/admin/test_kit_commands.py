@@ -2,8 +2,6 @@
 returns.
 """
 
-from __future__ import annotations
-
 from agent.core.effects import Answer, Kind
 from agent.core.ids import NodeId, Tag
 from agent.core.messages import AskKit

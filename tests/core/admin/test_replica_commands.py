@@ -1,7 +1,5 @@
 """Tests of the operator commands for single replicas: create the first, force a stale one, or wipe one."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.core.enums import Action, Holds

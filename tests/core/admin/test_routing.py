@@ -1,7 +1,5 @@
 """Tests of operator commands that the receiving node must forward to another node."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.core.effects import Kind

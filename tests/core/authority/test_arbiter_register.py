@@ -1,7 +1,5 @@
 """Tests that a node which returns without reaching its peer learns from the arbiter what it has missed."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from agent.core.enums import Quorum

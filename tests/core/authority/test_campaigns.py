@@ -1,7 +1,5 @@
 """Tests of competing campaigns for the same hierarchy, and of the backoff between them."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.core.enums import Quorum

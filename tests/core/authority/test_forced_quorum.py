@@ -1,7 +1,5 @@
 """Tests the core's rules for forcing quorum, and for a host that is notified of its removal."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Property tests that compare `Lease` and `Voter` with naive models that store every covered millisecond."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from hypothesis import given, settings

@@ -2,8 +2,6 @@
 both.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Tests of ownership without quorum: register ordering, persistence before action, restarts and reboots."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of nodes whose durable state is lost or comes from another host, and of clones of a node."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

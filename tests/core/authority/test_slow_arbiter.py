@@ -1,7 +1,5 @@
 """Tests that a slow arbiter sustains the owner's lease, whenever the standby is lost."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.core.authority.arbiter_vote import READ_INTERVAL_MS

@@ -1,7 +1,5 @@
 """Tests of the probes with which a standby finds a script's application that started at boot."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.core.effects import Kind, Severity

@@ -1,7 +1,5 @@
 """Tests that a node which missed a change to a hierarchy's resources does not start the superseded ones."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

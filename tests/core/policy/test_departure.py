@@ -1,7 +1,5 @@
 """Tests that agents and hosts may stop in any order without a reset or a forced stop."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import permutations
 

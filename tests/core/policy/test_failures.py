@@ -2,8 +2,6 @@
 fencing.
 """
 
-from __future__ import annotations
-
 import itertools
 
 from agent.core.effects import Kind

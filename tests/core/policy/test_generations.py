@@ -1,7 +1,5 @@
 """Tests of the voters' record of generations, and of the node that starts after disks were restored."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 from dataclasses import replace

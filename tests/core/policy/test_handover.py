@@ -1,7 +1,5 @@
 """Tests that a node that is being emptied remains the way back until its hierarchies run elsewhere."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

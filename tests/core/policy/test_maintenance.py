@@ -1,7 +1,5 @@
 """Tests of maintenance, which suspends the automatic actions for a hierarchy or a node until it ends."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that the expiring maintenance of a hierarchy starts nothing, and ends if the hierarchy is well."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

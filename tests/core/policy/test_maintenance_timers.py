@@ -1,7 +1,5 @@
 """Tests that maintenance lasts as long as requested, whatever the nodes' wall clocks say."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

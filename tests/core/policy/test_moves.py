@@ -2,8 +2,6 @@
 move.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from agent.core.effects import Kind

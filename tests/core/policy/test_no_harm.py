@@ -1,7 +1,5 @@
 """Tests that moves, retries and planned work do not make an outage worse."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import pairwise
 

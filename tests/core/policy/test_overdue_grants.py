@@ -1,7 +1,5 @@
 """Tests that an owner that can send but not receive does not disqualify the standbys' replicas."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the preconditions for taking over from a lost owner: isolation check, confirmation and fencing."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

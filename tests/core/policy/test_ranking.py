@@ -1,7 +1,5 @@
 """Tests of the conditions under which readiness orders a takeover, and of the reasons for ineligibility."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.core.enums import Quorum, ReadinessState

@@ -1,7 +1,5 @@
 """Tests of the handover to a node that reaches more of a hierarchy's targets than the owner does."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

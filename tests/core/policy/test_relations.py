@@ -1,7 +1,5 @@
 """Tests of the relations between hierarchies: the start and stop order (`waits_for`), and `avoid`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -4,8 +4,6 @@ They check which commands each state allows, and that its recovery plan restores
 are executed one by one on a model of the disks and the register.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Tests of when a rebooted owner starts its hierarchy without waiting for all of `startup_grace`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of the rollback of planned moves, and of the check that precedes an automatic switchback."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from agent.cli.show.timeline import timelines_page

@@ -4,8 +4,6 @@ It must be monitored, and must not be stopped for a restart or move whose start 
 Only an owner that was serving before fencing became required may start its resources.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

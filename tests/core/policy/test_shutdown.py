@@ -1,7 +1,5 @@
 """Tests of a clean host shutdown, in which a hierarchy either moves to another node or waits for the host."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.core.effects import Kind

@@ -1,7 +1,5 @@
 """Tests of standby probes, and of the response to resources that run on a standby (strays)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

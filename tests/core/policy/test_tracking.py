@@ -1,7 +1,5 @@
 """Tests that a hierarchy with a `track` resource runs only on a node that passes the tracked check."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of user scripts whose check may see the owner's instance, or start an instance of its own."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

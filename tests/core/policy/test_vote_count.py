@@ -1,7 +1,5 @@
 """Tests of the count of the votes that remain."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of configuration changes that replace or remove single resources of a hierarchy in service."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from agent.core.enums import Action, Fault

@@ -1,7 +1,5 @@
 """Tests of an application that starts after a filesystem without depending on it."""
 
-from __future__ import annotations
-
 from agent.core.effects import Answer, Kind
 from agent.core.enums import Action
 from agent.core.ids import Tag

@@ -1,7 +1,5 @@
 """Tests of the state machine of one hierarchy on one node: action order, checks and local recovery."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import pairwise
 

@@ -2,8 +2,6 @@
 service.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from agent.core.effects import Answer

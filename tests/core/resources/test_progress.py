@@ -1,7 +1,5 @@
 """Tests that progress reports extend the timeout of a restore or recover, up to `max_restore`."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.core.enums import Action

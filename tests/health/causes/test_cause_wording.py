@@ -1,7 +1,5 @@
 """Tests that an entry of `health.causes` says each thing once, and that its advice fits the moment."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Tests that `health.causes` names each fault once, with its cause and the right advice."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import NamedTuple

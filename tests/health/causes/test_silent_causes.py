@@ -1,7 +1,5 @@
 """Tests that a missing answer is blamed on neither the network nor the check if a better cause is known."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

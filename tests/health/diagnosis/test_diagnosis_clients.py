@@ -1,7 +1,5 @@
 """The diagnosis of a server whose log has errors about single clients, which do not explain its failure."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The diagnosis in a virtual cluster, whose application has a scripted journal and a scripted disk."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

@@ -1,7 +1,5 @@
 """The causes of an application that ends without a typical error, and of a filesystem that refuses writes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The evidence for a failure: its sources, the facts beside it, and the event that keeps it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """The order of causes, and the collection of findings from this host's files and sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

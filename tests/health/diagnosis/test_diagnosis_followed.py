@@ -1,7 +1,5 @@
 """The cause of a failed start with settings that have followed, in a virtual cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The diagnosis of an application whose health check gets no response."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

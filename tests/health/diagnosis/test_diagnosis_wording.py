@@ -1,7 +1,5 @@
 """The wording of a diagnosis beside the label of its resource and the names of its nodes."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Tests for the availability report, which derives a hierarchy's outages from the events of both nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Tests for the timelines of failovers, switchovers and starts, both complete and incomplete."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

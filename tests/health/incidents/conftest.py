@@ -1,7 +1,5 @@
 """The pager, and a voter of the previous release."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests of the status and the pages of a service that passes its checks, but may be failing its clients."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock
 

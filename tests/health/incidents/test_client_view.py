@@ -1,7 +1,5 @@
 """Tests that the pager and the reports show the outage that a client sees, also beside an older voter."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from ipaddress import ip_address

@@ -1,7 +1,5 @@
 """Tests that settings which differ on a standby page late, and neither hide nor delay a graver fault."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

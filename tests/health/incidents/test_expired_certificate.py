@@ -1,7 +1,5 @@
 """Tests that an expired certificate pages, although its check is only inconclusive and moves nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 

@@ -1,7 +1,5 @@
 """Tests that a fault of another kind is paged with its own ID, and that nothing else is."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack
 

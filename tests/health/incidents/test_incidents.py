@@ -1,7 +1,5 @@
 """Tests of the messages that a pager receives from a cluster of real agents in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable

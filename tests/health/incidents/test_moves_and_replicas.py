@@ -1,7 +1,5 @@
 """Tests of the pages about planned moves that end badly, and about a node whose replica is stale."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the incidents agree with the health state."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Tests that a page briefly waits for the recovery if only that can show why an application has stopped."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a page names the cause and the action that the status shows, in few words."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the page and the status of a hierarchy whose maintenance is renewed instead of expiring."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

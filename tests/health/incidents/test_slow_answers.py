@@ -1,7 +1,5 @@
 """Tests that an outage stays open while the answers to the health check come too late for any client."""
 
-from __future__ import annotations
-
 import asyncio
 from ipaddress import ip_address
 from unittest.mock import AsyncMock

@@ -1,7 +1,5 @@
 """Harness for the `eni` kit: a network interface, and a fake /sys and ip(8) for each node."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Mapping
 from pathlib import Path

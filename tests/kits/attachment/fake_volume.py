@@ -1,7 +1,5 @@
 """Harness for the `ebs` kit: a volume, and a fake /dev for each node."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

@@ -1,13 +1,11 @@
 """Shared harness for the `ebs` and `eni` kits: nodes in one availability zone of the fake AWS."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import pytest
 
@@ -22,7 +20,6 @@ from tests.kits.aws_harness import Agent, FixedIdentitySession
 if TYPE_CHECKING:
     from mypy_boto3_ec2 import EC2Client
 
-T = TypeVar("T")
 ADDRESSES = {"db-01": "10.0.3.4", "db-03": "10.0.3.5"}  # The cluster nodes, both in zone a.
 NON_NODE_ADDRESS = "10.0.3.99"  # An instance in the same subnet that is not a cluster node.
 

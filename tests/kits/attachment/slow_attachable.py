@@ -1,7 +1,5 @@
 """A scripted EC2 in which, unlike in moto, attaching and detaching take time and attachment is exclusive."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

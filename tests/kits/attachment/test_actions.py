@@ -1,7 +1,5 @@
 """Tests of the behaviour that the `ebs` and `eni` kits share when AWS is healthy."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

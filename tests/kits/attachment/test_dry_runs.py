@@ -1,7 +1,5 @@
 """Static check that kits use the non-expiring authority `ALWAYS` only for dry runs."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from pathlib import Path

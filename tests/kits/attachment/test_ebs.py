@@ -1,7 +1,5 @@
 """Tests specific to the `ebs` kit. Behaviour shared with `eni` is tested in test_actions.py."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

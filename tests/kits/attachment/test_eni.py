@@ -1,7 +1,5 @@
 """Tests specific to the `eni` kit. Behaviour shared with `ebs` is tested in test_actions.py."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of moving a volume or interface to the local node. EC2 is scripted, because moto has no delays."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of the `container` kit with a fake engine. test_podman.py uses a real engine."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -3,8 +3,6 @@
 The image is built from the host's shell.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

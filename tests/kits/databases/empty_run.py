@@ -3,8 +3,6 @@
 Usage: empty_run.py KIND FOLDER SETTINGS. It prints the owner of each directory in /run.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

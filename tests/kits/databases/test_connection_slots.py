@@ -1,7 +1,5 @@
 """Tests of the alarm for a real database server without a free connection slot, with an injected clock."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that apply to all database kits, with servers that are killed, overloaded or misconfigured."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of the classification of database errors that a real server cannot easily be made to produce."""
 
-from __future__ import annotations
-
 import io
 import random
 import struct

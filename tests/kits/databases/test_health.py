@@ -1,7 +1,5 @@
 """Tests of how the database kits tell a failed server from one whose health is unknown."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

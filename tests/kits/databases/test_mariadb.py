@@ -1,7 +1,5 @@
 """Tests specific to the `mariadb` kit: interrupted recovery, a hung server, and settings that lose data."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

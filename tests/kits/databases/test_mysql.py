@@ -1,7 +1,5 @@
 """Tests specific to the `mysql` kit, against MySQL 8.0 and 8.4. CI runs this module."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 

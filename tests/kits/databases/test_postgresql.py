@@ -1,7 +1,5 @@
 """Tests specific to the `postgresql` kit: orphaned backends, a hung recovery, and slow shutdowns."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

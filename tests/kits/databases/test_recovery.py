@@ -1,7 +1,5 @@
 """Tests of crash recovery under the restore timeout, which aborts a hung recovery but not a slow one."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

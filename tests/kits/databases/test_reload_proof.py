@@ -1,7 +1,5 @@
 """Tests that `follow` accepts a reload of a real PostgreSQL server only if the server could also start."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that a planned stop of a database is clean, and that operators are warned if it is not."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

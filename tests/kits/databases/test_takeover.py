@@ -1,7 +1,5 @@
 """Tests what the database kits state about a takeover, with real servers."""
 
-from __future__ import annotations
-
 import asyncio
 import getpass
 import random

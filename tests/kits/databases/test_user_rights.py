@@ -1,7 +1,5 @@
 """Tests that a database's user gains nothing from the kit, and that the usual layouts still work."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Scenarios for the `filesystem` kit with holders, which are processes that keep a mount busy."""
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import ExitStack

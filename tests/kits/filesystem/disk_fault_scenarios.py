@@ -1,7 +1,5 @@
 """Scenarios for the `filesystem` kit with full, read-only and frozen disks."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import replace

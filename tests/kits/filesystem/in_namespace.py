@@ -5,8 +5,6 @@
 The namespace ensures that no mount outlives the scenario. test_real.py runs every scenario this way.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

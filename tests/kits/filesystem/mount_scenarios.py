@@ -2,8 +2,6 @@
 mounts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from functools import partial
@@ -129,7 +127,7 @@ async def _fail_each_call(
         trying = FilesystemKit(kit.parameters, tools(faulty))
         try:
             await getattr(trying, action)()
-        except (KitError, asyncio.CancelledError):
+        except KitError, asyncio.CancelledError:
             await getattr(kit, action)()
         assert place.mounted is expect_mounted
         if faulty.count <= at:

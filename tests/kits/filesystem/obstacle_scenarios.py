@@ -1,7 +1,5 @@
 """Scenarios that compare the obstacles which the `filesystem` kit predicts with the result of a real stop."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Harness for the `filesystem` kit's scenarios: a mount point, devices, and processes that keep them busy."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager

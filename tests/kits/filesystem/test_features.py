@@ -1,7 +1,5 @@
 """Tests for reading the features of a filesystem, and for choosing those of a new one."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from pathlib import Path

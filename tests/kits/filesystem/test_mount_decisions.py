@@ -1,7 +1,5 @@
 """Tests what the `filesystem` kit mounts, unmounts and refuses, with a fake mount table and fake commands."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests which holders of a filesystem prevent a planned move, with fake process and mount tables."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests of the `filesystem` kit on real filesystems, each in a private mount namespace. Requires root."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests how the `filesystem` kit describes its source, which nodes compare to verify that they share data."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

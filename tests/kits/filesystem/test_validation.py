@@ -1,7 +1,5 @@
 """Tests the findings of the `filesystem` kit about programs, the device, the mount point and its label."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Unit tests of the `filesystem` kit that do not mount anything."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of the `generic` kit with real shell scripts that follow LifeKeeper's calling convention."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

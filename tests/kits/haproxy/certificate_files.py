@@ -1,7 +1,5 @@
 """Creates self-signed certificates for tests."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 from cryptography import x509

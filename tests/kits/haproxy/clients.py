@@ -1,7 +1,5 @@
 """Test clients for a load balancer: HTTP requests, HAProxy's admin socket, and helpers that run the kit."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import os

@@ -1,7 +1,5 @@
 """Fixtures for the `haproxy` kit: HTTP backends on loopback, and a folder for HAProxy's sockets."""
 
-from __future__ import annotations
-
 import http.server
 import secrets
 import ssl

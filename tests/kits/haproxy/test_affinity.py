@@ -1,7 +1,5 @@
 """Tests of session affinity across a load balancer failover, with a real HAProxy."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from ipaddress import IPv4Address

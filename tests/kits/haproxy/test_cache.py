@@ -1,7 +1,5 @@
 """Tests of a real HAProxy's cache. The backend numbers its responses, so a repeated body is a hit."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import http.server

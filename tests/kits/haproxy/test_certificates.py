@@ -1,7 +1,5 @@
 """Tests of the validation, storage and selection of certificates, without HAProxy."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 from datetime import timedelta

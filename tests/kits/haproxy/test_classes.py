@@ -1,7 +1,5 @@
 """Tests of the response time statistics and notices for request classes, derived from HAProxy's counters."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

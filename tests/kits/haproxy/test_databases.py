@@ -1,7 +1,5 @@
 """Tests of HAProxy's built-in database health checks against real PostgreSQL and MariaDB servers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of discovering backends by EC2 tag."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests of the drain procedure with a real HAProxy."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """Tests that concurrent updates of a pool's drains reach HAProxy in order."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Tests of the notes about a host's firewall, and of forwarding through a flush of the ruleset."""
 
-from __future__ import annotations
-
 import os
 import random
 import socket

@@ -1,7 +1,5 @@
 """Tests of the forwarding table against the kernel, in network namespaces and without agents."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections import Counter

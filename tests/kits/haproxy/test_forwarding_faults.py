@@ -1,7 +1,5 @@
 """Tests of packet forwarding and self-balancing on a host with a firewall, a fault or slow commands."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools

@@ -1,7 +1,5 @@
 """Tests of how a real HAProxy matches requests, identifies clients, redirects, negotiates HTTP/2 and logs."""
 
-from __future__ import annotations
-
 import http.client
 import http.server
 import json

@@ -1,7 +1,5 @@
 """Tests for the decisions and the sums of self-balancing, and for the settings that it rejects."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import replace

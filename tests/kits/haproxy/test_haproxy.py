@@ -1,7 +1,5 @@
 """Tests of the `haproxy` kit with a real HAProxy and backends on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

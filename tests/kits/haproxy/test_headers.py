@@ -1,7 +1,5 @@
 """Tests of the headers of health checks and of replaced error pages."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests the note about a host's firewall when the listing of its rules is long."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

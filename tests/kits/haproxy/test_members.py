@@ -1,7 +1,5 @@
 """Tests of the notices about backend state changes, and of the drain commands sent to HAProxy."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from itertools import accumulate, pairwise, permutations

@@ -1,7 +1,5 @@
 """Tests of the drain before a planned move, with a real HAProxy in a network namespace of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import http.client

@@ -1,7 +1,5 @@
 """Tests of persisting a load balancer's runtime overrides."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress

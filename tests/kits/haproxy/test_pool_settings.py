@@ -1,7 +1,5 @@
 """Tests of a pool's checks, retries, protocols, affinity, DNS names and raw lines, with a real HAProxy."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Iterator

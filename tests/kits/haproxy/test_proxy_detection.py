@@ -1,7 +1,5 @@
 """Tests that a real HAProxy reveals an untrusted proxy in front of it."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from ipaddress import IPv4Network

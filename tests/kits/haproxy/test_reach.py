@@ -1,7 +1,5 @@
 """Tests of reporting the backends that a load balancer's node can reach, based on HAProxy's health checks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Tests of updates of a running HAProxy: concurrent ones, its death during one, and the settings it keeps."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

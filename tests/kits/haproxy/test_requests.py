@@ -1,7 +1,5 @@
 """Tests of rules, request classes and health checks, with a real HAProxy and backends on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

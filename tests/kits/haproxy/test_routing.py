@@ -1,7 +1,5 @@
 """Tests of rules that route requests to another pool, with a real HAProxy and backends on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests of an Auto Scaling group that scales out and in behind a real HAProxy, with instances on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Iterator

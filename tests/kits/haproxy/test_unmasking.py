@@ -1,7 +1,5 @@
 """Tests that the operator can read HAProxy's error about a raw line, which the agents report masked."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

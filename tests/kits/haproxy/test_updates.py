@@ -1,7 +1,5 @@
 """Tests of changes to a running HAProxy: backends, certificates, reloads, and replacement after a freeze."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import os

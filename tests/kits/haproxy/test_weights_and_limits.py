@@ -1,7 +1,5 @@
 """Tests of dynamic weights and adaptive concurrency limits against simulated backends."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import replace

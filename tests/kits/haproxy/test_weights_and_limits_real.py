@@ -1,7 +1,5 @@
 """Tests of dynamic weights and adaptive concurrency limits with a real HAProxy."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

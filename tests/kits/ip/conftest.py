@@ -1,7 +1,5 @@
 """Harness for the `ip` kit: a veth pair in a private network namespace, and fakes of the netlink layer."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import json
@@ -13,7 +11,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Interface, IPv6Interface, ip_interface
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -25,7 +23,6 @@ from tests.kits.aws_harness import no_command
 from tests.support.capabilities import NAMESPACES, ROOT, require
 from tests.support.waiting import wait_until
 
-T = TypeVar("T")
 V4, V6 = ip_interface("10.1.0.10/32"), ip_interface("fd00:1::10/128")
 SET_UP = """
 ip link set lo up
@@ -41,7 +38,7 @@ class NetworkNamespace:
 
     pid: int
 
-    def run_action(self, action: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def run_action[T](self, action: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run an async action to completion inside the namespace. Threads that it starts inherit the
         namespace.
         """
@@ -116,7 +113,7 @@ class FaultyLinks(Links):
     def delete(self, address: IPv4Interface | IPv6Interface, device: str) -> None:
         self._do(lambda: Links.delete(self, address, device))
 
-    def _do(self, work: Callable[[], T]) -> T:
+    def _do[T](self, work: Callable[[], T]) -> T:
         number, self.count = self.count, self.count + 1
         if number == self._at and not self._after:
             raise self._fault
@@ -160,7 +157,7 @@ def kit(
     return IpKit(parameters, kit_tools, links=links)
 
 
-def in_namespace(pid: int, body: Callable[[], T]) -> T:
+def in_namespace[T](pid: int, body: Callable[[], T]) -> T:
     """Call `body` in a new thread that has entered the network namespace of `pid`, and return its result."""
     done: Future[T] = Future()
 

@@ -1,7 +1,5 @@
 """Tests of announcing a virtual address by gratuitous ARP or an unsolicited neighbour advertisement."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

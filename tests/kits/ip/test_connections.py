@@ -1,7 +1,5 @@
 """Tests of listing, resetting and tickling real TCP connections between two network namespaces."""
 
-from __future__ import annotations
-
 import errno
 import json
 import select
@@ -12,7 +10,6 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Interface, IPv6Interface, ip_address
 from pathlib import Path
-from typing import TypeVar
 from unittest.mock import Mock
 
 import pytest
@@ -29,7 +26,6 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
-T = TypeVar("T")
 Interface = IPv4Interface | IPv6Interface
 NODE, PORT, TIMEOUT_S = ip_address("10.0.0.1"), 5432, 30.0
 TCP_REPAIR = 19
@@ -56,7 +52,7 @@ class Hosts:
     listener: socket.socket
     sockets: ExitStack
 
-    def on_node(self, body: Callable[[], T]) -> T:
+    def on_node[T](self, body: Callable[[], T]) -> T:
         return in_namespace(self.node.pid, body)
 
     def connect(

@@ -1,7 +1,5 @@
 """Tests of the `ip` kit on a real veth pair in a private network namespace, with fakes for rare states."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

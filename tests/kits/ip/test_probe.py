@@ -1,7 +1,5 @@
 """Tests the probes for the holder of an address, on a real link between two network namespaces."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Address, IPv6Address
 from random import Random
 

@@ -1,7 +1,5 @@
 """Tests of the `lb-health` responder with valid, malformed and slow clients."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Tests of the `link` kit, which reports the targets that a node can reach."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

@@ -1,7 +1,5 @@
 """Tests which packets count as an answer to a remote client, with two network namespaces."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import ExitStack, closing
 from ipaddress import ip_address

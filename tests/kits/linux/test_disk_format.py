@@ -1,7 +1,5 @@
 """Tests that compare a standby's kernel with the formats on the owner's disks."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the names that udev and amazon-ec2-utils give to EBS volumes, using a fake /dev and sysfs."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

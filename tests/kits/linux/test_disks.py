@@ -1,7 +1,5 @@
 """Tests of detecting disks whose kernel names change between boots, using a fake sysfs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a kit does not report a device as missing when the host has run out of file descriptors."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The reader of the journal, with a model of the journalctl of old and new versions of systemd."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

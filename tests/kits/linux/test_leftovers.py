@@ -1,7 +1,5 @@
 """Tests of the wait for processes that outlive a stop command."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

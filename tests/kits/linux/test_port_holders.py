@@ -1,7 +1,5 @@
 """Tests for finding the process that holds a socket while other processes exit."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

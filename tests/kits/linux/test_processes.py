@@ -1,7 +1,5 @@
 """Tests that a kit's process lookup matches only the processes of the expected users."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of querying the kernel for listening sockets."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Collection
 

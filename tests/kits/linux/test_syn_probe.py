@@ -1,7 +1,5 @@
 """Tests of the half-open probe of a TCP port."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

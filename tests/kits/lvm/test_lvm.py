@@ -3,8 +3,6 @@
 The commands' output was recorded from LVM 2.03.16. tests/lab/test_lvm.py runs the real commands.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

@@ -1,7 +1,5 @@
 """Fixtures for the tests of the mirror kit."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

@@ -2,8 +2,6 @@
 leg.
 """
 
-from __future__ import annotations
-
 import random
 import struct
 

@@ -1,7 +1,5 @@
 """Sample disk contents for the mirror tests, and a helper that classifies them with `inspect_disk`."""
 
-from __future__ import annotations
-
 import random
 
 from recovery_kits.mirror.disk import FoundDisk, inspect_disk

@@ -1,7 +1,5 @@
 """Extends the controller's harness with planned reconnections and a writable target."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import replace

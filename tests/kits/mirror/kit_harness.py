@@ -1,7 +1,5 @@
 """Test harness that runs a `MirrorKit` against a fake md array, and sample array states."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import replace

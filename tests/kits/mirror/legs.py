@@ -1,7 +1,5 @@
 """Builders for the on-disk md metadata (superblock and write-intent bitmap) of a mirror leg."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ when dirty bits are set and cleared, when event counters change, and which state
 content of a chunk is represented by the sequence number of its last write.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from dataclasses import dataclass, field

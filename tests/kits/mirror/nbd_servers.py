@@ -1,7 +1,5 @@
 """NBD servers for tests: the real disk server on loopback, and a scripted server that sends fixed bytes."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Tests for the preconditions and results of `kage mirror rebuild-bitmap`."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 from dataclasses import replace

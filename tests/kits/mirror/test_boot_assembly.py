@@ -1,7 +1,5 @@
 """Tests that the host does not assemble a mirror at boot, and still assembles its own arrays."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for adding and removing a hierarchy's nodes while a target's real disk server has a client."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from collections.abc import AsyncIterator

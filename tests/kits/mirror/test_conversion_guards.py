@@ -1,7 +1,5 @@
 """Tests for the mirror kit's other actions and subcommands during or after an interrupted disk conversion."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

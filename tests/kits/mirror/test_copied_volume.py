@@ -1,7 +1,5 @@
 """Tests that a source on a copy of its volume neither starts ahead of a newer peer nor overwrites one."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from unittest.mock import Mock

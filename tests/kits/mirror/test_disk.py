@@ -1,7 +1,5 @@
 """Tests for the classification of a disk's content, and for the guard of `kage mirror wipe` that uses it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """Tests for network access to a replica: mutual TLS, and plaintext compatibility with the first release."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Tests that a node recognizes a lost or restored state directory, and a copied volume, by its leg."""
 
-from __future__ import annotations
-
 import errno
 import json
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests for the mirror kit's actions, against a fake md array that records the order of operations."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from dataclasses import replace

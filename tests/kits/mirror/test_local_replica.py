@@ -1,7 +1,5 @@
 """Tests that `LocalReplica` reports the state of the local disk and persists when it was last in sync."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for seeding a blank disk of a new mirror, and for equalizing the unused space afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from itertools import count

@@ -1,7 +1,5 @@
 """Tests for the `kage mirror` subcommands, their background jobs and the persisted operator settings."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import nullcontext, suppress

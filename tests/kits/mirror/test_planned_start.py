@@ -1,7 +1,5 @@
 """Tests that a planned start attaches the targets before it returns, and that its wait is limited."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from types import SimpleNamespace

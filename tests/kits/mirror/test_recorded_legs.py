@@ -1,7 +1,5 @@
 """Tests that parse leg metadata recorded from real md arrays (see data/README.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for `kage mirror grow`, which grows the array and then its filesystem if all replicas are in sync."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests of the label of NBD sockets and of the report of denials, with a fake of SELinux's interfaces."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

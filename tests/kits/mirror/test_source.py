@@ -2,8 +2,6 @@
 node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """Tests for the mirror's target role, which decides whether and how the local disk is served to peers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Tests for the installation of a mirror's udev rule. tests/lab/test_mirror_udev.py gives it to udev."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from unittest.mock import AsyncMock

@@ -1,7 +1,5 @@
 """Tests for the host checks of a mirror in `kage check`, which report every problem in a single run."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 from dataclasses import replace

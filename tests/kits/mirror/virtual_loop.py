@@ -1,7 +1,5 @@
 """Runs coroutine tests with a virtual clock and without worker threads."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect

@@ -1,7 +1,5 @@
 """Fake voters for the mirror's in-sync set, and a helper that runs the task that reports the set to them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Fixtures shared by the tests of the `elastic-ip` and `private-ip` kits."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """AWS setup for the tests of the `elastic-ip` kit."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from dataclasses import dataclass
 from typing import Any, ClassVar

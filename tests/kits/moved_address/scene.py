@@ -1,7 +1,5 @@
 """The interface through which shared tests drive both the `elastic-ip` and the `private-ip` kit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Protocol
 

@@ -5,8 +5,6 @@ AssignPrivateIpAddresses: "Remapping an IP address is an asynchronous operation"
 the address on no ENI.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of the behaviour that the `elastic-ip` and `private-ip` kits share when AWS is healthy."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests specific to the `elastic-ip` kit."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from dataclasses import replace
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """Tests specific to the `private-ip` kit."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from ipaddress import IPv4Address
 

@@ -1,7 +1,5 @@
 """Tests of the `private-ip` kit with a scripted AWS: slow address moves, and finding a device's ENI."""
 
-from __future__ import annotations
-
 import asyncio
 from ipaddress import IPv4Address
 

@@ -1,7 +1,5 @@
 """Tests of the problems that the `private-ip` kit's validation reports."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from ipaddress import IPv4Address
 

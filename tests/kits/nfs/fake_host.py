@@ -1,7 +1,5 @@
 """A fake host for the `nfs` kit, which models exports, nfsd threads, daemons and mounts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of the NFS NULL procedure call against a scripted server."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 

@@ -1,7 +1,5 @@
 """Tests of the `nfs` kit with a fake host. tests/lab/test_nfs.py uses a real kernel."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Harness that runs OCF resource agents, and the servers that they start, as an unprivileged user."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

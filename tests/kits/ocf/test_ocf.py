@@ -1,7 +1,5 @@
 """Tests of how the `ocf` kit calls a resource agent and interprets its exit codes, using a scripted agent."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from pathlib import Path

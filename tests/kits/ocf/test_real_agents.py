@@ -1,7 +1,5 @@
 """Tests of the `ocf` kit with Debian's resource agents and real servers on private sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

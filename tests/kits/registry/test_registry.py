@@ -1,7 +1,5 @@
 """Tests of the kit registry: discovery with and without installation, and isolation of broken kits."""
 
-from __future__ import annotations
-
 import re
 from importlib.metadata import EntryPoint
 from pathlib import Path

@@ -2,8 +2,6 @@
 detected.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from dataclasses import dataclass

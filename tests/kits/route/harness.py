@@ -1,20 +1,16 @@
 """Harness that runs the `route` kit synchronously on one node of the reference cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from ipaddress import ip_network
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from recovery_kits.contract import ALWAYS, Authority, Site, Tools
 from recovery_kits.route import RouteKit, RouteParameters
 from tests.aws_server import AwsServer, World
 from tests.aws_server.world import ADDRESSES
 from tests.kits.aws_harness import Agent, KitDriver, no_command
-
-T = TypeVar("T")
 
 
 class Node(KitDriver):

@@ -3,8 +3,6 @@
 moto rejects a route to a prefix list, and always reports the instance behind an ENI.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from agent.aws import AwsError, AwsFault

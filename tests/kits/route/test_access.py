@@ -1,7 +1,5 @@
 """Tests that the `route` kit proves its access with dry runs."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from dataclasses import replace

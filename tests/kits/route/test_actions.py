@@ -1,7 +1,5 @@
 """Tests of the `route` kit when AWS is healthy."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from ipaddress import ip_network
 

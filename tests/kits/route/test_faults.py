@@ -4,8 +4,6 @@ A check that gets a response is OK or FAILED. An unanswered check is UNKNOWN, wh
 no failover.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from ipaddress import ip_network
 

@@ -1,7 +1,5 @@
 """Tests of how the `route` kit determines the local node's ENI."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests that the `route` kit declares exactly the IAM actions that it calls, on the narrowest resources."""
 
-from __future__ import annotations
-
 import asyncio
 from fnmatch import fnmatchcase
 from ipaddress import ip_network

@@ -1,7 +1,5 @@
 """Tests of route tables that the `route` kit accesses through an assumed role, as for another account."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """Tests of route table discovery (`route_tables_by`), and of the cache of discovered tables."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from dataclasses import dataclass, replace

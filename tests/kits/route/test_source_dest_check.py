@@ -2,8 +2,6 @@
 moved.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -3,8 +3,6 @@
 EC2 applies changes in the order of arrival, so a former owner's change can be applied last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from ipaddress import ip_network
 from typing import Literal

@@ -1,7 +1,5 @@
 """Tests of parsing a `route` resource from TOML."""
 
-from __future__ import annotations
-
 import tomllib
 from typing import Any
 

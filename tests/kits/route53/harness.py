@@ -1,10 +1,8 @@
 """Harness for the `route53` kit: a node of the reference cluster, and direct access to the hosted zone."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from recovery_kits.contract import ALWAYS, Authority, Aws, Run, Site, Tools
 from recovery_kits.route53 import Route53Kit, Route53Parameters
@@ -14,7 +12,6 @@ from tests.kits.aws_harness import Agent, KitDriver, no_command
 
 __all__ = ["NAME", "OWNER", "Agent", "Node", "Zone", "owner"]
 
-T = TypeVar("T")
 NAME, OWNER = "groupware.example.com", "_kagemusha-a.groupware.example.com"
 
 

@@ -1,7 +1,5 @@
 """Tests of the `route53` kit when Route 53 is healthy."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

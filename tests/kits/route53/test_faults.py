@@ -1,7 +1,5 @@
 """Tests of the outcome of each `route53` kit action under each Route 53 fault."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from dataclasses import replace

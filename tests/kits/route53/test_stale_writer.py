@@ -1,7 +1,5 @@
 """Tests of the `route53` kit's compare-and-swap: a change based on a stale read fails whenever it arrives."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

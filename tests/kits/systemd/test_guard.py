@@ -1,7 +1,5 @@
 """Tests of the start guard's life cycle and of tolerated interruptions, with a fake systemctl."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests which sockets count as the listeners of a unit. The sockets are real, and systemd is scripted."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

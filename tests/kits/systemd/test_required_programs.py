@@ -1,7 +1,5 @@
 """Tests which programs of a unit must be the same on a standby."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the `systemd` kit with a fake systemctl that tracks the state of one unit."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

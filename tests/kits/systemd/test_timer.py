@@ -1,7 +1,5 @@
 """Tests how the time of a timer's last run is set before a start and shared, with a fake systemctl."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """Tests of the verdicts on systemd units. tests/systemd/test_systemd_kit.py uses a real systemd."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """Harness that runs the `target-group` kit synchronously on one node of the reference cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import closing
 from typing import Any

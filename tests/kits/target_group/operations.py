@@ -1,7 +1,5 @@
 """The AWS operations that the tests of the target group kit expect."""
 
-from __future__ import annotations
-
 from tests.aws_server import AwsServer
 from tests.kits.target_group.harness import ELB
 

@@ -1,7 +1,5 @@
 """Tests of the `target-group` kit when AWS is healthy."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from ipaddress import ip_address
 from typing import Any

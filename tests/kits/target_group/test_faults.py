@@ -1,7 +1,5 @@
 """Tests of the outcome of each `target-group` kit action under each AWS fault."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.core.enums import Health

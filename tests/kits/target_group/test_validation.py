@@ -1,7 +1,5 @@
 """Tests of the problems that the `target-group` kit's validation reports to `kage check`."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from ipaddress import ip_address

@@ -1,10 +1,8 @@
 """Harness for the `transit-gateway-route` kit: a node, and direct access to the transit gateway."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from ipaddress import ip_network
-from typing import Any, TypeVar
+from typing import Any
 
 from agent.aws import Machine
 from recovery_kits.contract import ALWAYS, Authority, Aws, Tools
@@ -14,7 +12,6 @@ from tests.kits.aws_harness import Agent, FixedIdentitySession, KitDriver, no_co
 
 __all__ = ["DESTINATION", "Agent", "Gateway", "Node"]
 
-T = TypeVar("T")
 DESTINATION = "10.1.0.10/32"
 
 

@@ -1,7 +1,5 @@
 """Tests of the `transit-gateway-route` kit when AWS is healthy."""
 
-from __future__ import annotations
-
 from ipaddress import ip_network
 from typing import Any
 

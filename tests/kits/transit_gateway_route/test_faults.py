@@ -1,7 +1,5 @@
 """Tests of the `transit-gateway-route` kit under AWS faults, and on a node whose authority has expired."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests of the drain procedure's state machine."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

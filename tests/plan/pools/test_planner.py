@@ -1,7 +1,5 @@
 """Tests of the pool planner, which decides from the workers' reports where to start and stop instances."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

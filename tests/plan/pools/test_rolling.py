@@ -1,7 +1,5 @@
 """Tests of the state machine for rolling updates of a pool, driven by simulated worker reports."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import cycle

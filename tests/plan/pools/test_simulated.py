@@ -1,7 +1,5 @@
 """Simulations of the pool planner over hours of load, which test its placement quality and its stability."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from itertools import product
 from random import Random

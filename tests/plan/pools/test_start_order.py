@@ -1,7 +1,5 @@
 """Tests that `kage start --all` and `kage stop --all` follow the `after` dependencies."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 from pathlib import Path

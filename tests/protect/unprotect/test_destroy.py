@@ -1,7 +1,5 @@
 """`kage cluster destroy` with a scripted agent: when a host may leave, and what it leaves behind."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the parts of `kage unprotect` that need no systemd: its inventory, its receipt and its copies."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

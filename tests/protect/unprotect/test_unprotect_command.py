@@ -1,7 +1,5 @@
 """`kage unprotect` on real files, with a scripted agent and systemd: its refusals, races and rollbacks."""
 
-from __future__ import annotations
-
 import json
 import os
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """The work of `kage unprotect` on its host: which files it copies and replaces, and what starts at boot."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from types import SimpleNamespace

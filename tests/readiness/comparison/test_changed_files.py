@@ -1,7 +1,5 @@
 """Tests the check and the remedy of a file that the owner has changed."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests the discovery of configuration files, the exclusions from their comparison, and the rpm queries."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import subprocess

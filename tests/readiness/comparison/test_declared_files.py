@@ -1,7 +1,5 @@
 """Tests that a standby is compared in the files that the owner's units declare, without the key `compare`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import AsyncMock
 

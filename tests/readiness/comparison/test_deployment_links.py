@@ -1,7 +1,5 @@
 """Tests which links a comparison finds, and how they move the entries of `uses`."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests the history of compared files on three nodes, each of which has its files in its own directory."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Tests which changes of a file each comparison sees, and which files count as a server's certificate."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

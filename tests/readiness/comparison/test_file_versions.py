@@ -1,7 +1,5 @@
 """Tests the decision on which node has changed a file, also against a model of each version's ancestors."""
 
-from __future__ import annotations
-
 from itertools import count
 from random import Random
 

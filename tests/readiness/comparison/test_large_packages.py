@@ -1,7 +1,5 @@
 """Tests the package queries with file lists that exceed the output that a command's runner usually keeps."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

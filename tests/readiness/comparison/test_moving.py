@@ -1,7 +1,5 @@
 """Tests that only the configuration decides whether a path moves with the service."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Tests the comparison of SELinux settings on trees of files that stand for hosts."""
 
-from __future__ import annotations
-
 import bz2
 import random
 import re

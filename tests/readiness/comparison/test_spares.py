@@ -1,7 +1,5 @@
 """Tests which files count as spare copies, and what a readiness check makes of them."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests the choice, the coverage and the staging of the settings that follow the owner."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

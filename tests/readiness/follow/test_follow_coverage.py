@@ -1,7 +1,5 @@
 """Tests which deletions follow the owner, and which further files and paths a standby needs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

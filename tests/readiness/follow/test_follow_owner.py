@@ -1,7 +1,5 @@
 """Tests the owner's responses to a standby, with real files and a fake systemd."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -1,7 +1,5 @@
 """Tests the owner's proof of a change, and the standby's conditions for installing it."""
 
-from __future__ import annotations
-
 import os
 import socket
 from pathlib import Path

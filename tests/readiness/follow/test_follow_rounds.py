@@ -3,8 +3,6 @@
 Both agents use the same path, at which the owner's directory is only while the owner handles a request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -1,7 +1,5 @@
 """Tests which observed and named files follow, and which changes can work only on the owner."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from ipaddress import IPv4Address, IPv6Address

@@ -1,7 +1,5 @@
 """Tests what a standby installs and reports, with real files and a scripted owner."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests which commands of a unit's reload count as a test of its settings, and when such a reload has run."""
 
-from __future__ import annotations
-
 import os
 import random
 from unittest.mock import AsyncMock

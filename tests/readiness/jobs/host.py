@@ -1,7 +1,5 @@
 """A fake host with cron tables, scripts and systemd units, for the search for jobs."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,8 +1,6 @@
 """Tests which cron jobs and timers would use a hierarchy's data on a standby."""
 
 # ruff: noqa: F811 (the fixture)
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import random

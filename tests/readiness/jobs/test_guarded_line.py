@@ -1,8 +1,6 @@
 """Runs the printed guards as an ordinary user, with and without the mount, on a host that has no agent."""
 
 # ruff: noqa: F811 (the fixture)
-from __future__ import annotations
-
 import re
 import subprocess
 

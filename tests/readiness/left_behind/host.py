@@ -1,7 +1,5 @@
 """A directory that stands in for the root of a host."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from types import SimpleNamespace

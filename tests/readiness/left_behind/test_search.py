@@ -1,7 +1,5 @@
 """Tests the hazards of a hierarchy that has only the required keys."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests which files count as state that stays behind."""
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests where the state of a running unit is searched."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

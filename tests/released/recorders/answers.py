@@ -1,7 +1,5 @@
 """What `kage … --json` prints, in answers.json; what it asked the agent for that, and heard, in api.json."""
 
-from __future__ import annotations
-
 import json
 import sys
 import tempfile

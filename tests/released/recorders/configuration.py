@@ -1,7 +1,5 @@
 """Record the files that hold configuration, pool and drill state, and a backup, in configuration/."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sys

@@ -3,8 +3,6 @@
 The files are those of `tests/released/files`, which has to grow with the keys, and the shipped examples.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

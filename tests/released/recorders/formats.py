@@ -1,7 +1,5 @@
 """Record the schema and a sample of each JSON document that agents store or exchange, in formats.json."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

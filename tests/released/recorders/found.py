@@ -1,7 +1,5 @@
 """Names and keys by which an agent finds again what an earlier version made or started: always the same."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

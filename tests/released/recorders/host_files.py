@@ -1,7 +1,5 @@
 """Record a unit's start guard, which outlives an upgrade, in host_files.json."""
 
-from __future__ import annotations
-
 import json
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Record the digests and derived names that must be equal in all versions, in identities.json."""
 
-from __future__ import annotations
-
 import json
 import sys
 from itertools import product

@@ -1,7 +1,5 @@
 """Record the id and the placeholders of each message that an event can store, in messages.json."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """Record the names and positions by which a mirror's bitmaps, backups and restores are found later."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every name that somebody outside may rely on, in offered.json."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

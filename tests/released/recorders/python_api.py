@@ -1,7 +1,5 @@
 """Record the signatures of the public Python API, in python_api.json."""
 
-from __future__ import annotations
-
 import json
 import sys
 from importlib import import_module

@@ -1,7 +1,5 @@
 """Record a request and a response of each peer RPC topic, and fully populated messages, in rpc.json."""
 
-from __future__ import annotations
-
 import json
 import sys
 import zlib

@@ -1,7 +1,5 @@
 """What an agent leaves on its disk and in AWS, as its own code writes it; what it means, in stored.json."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

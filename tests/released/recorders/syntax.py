@@ -1,7 +1,5 @@
 """Record the keys of cluster.toml and the fixed values that each key accepts, in syntax.json."""
 
-from __future__ import annotations
-
 import json
 import sys
 from enum import Enum

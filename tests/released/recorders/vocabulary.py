@@ -1,7 +1,5 @@
 """The words and fields of everything that agents hear from each other."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Heartbeats of every kind, and a TCP connection that carries every message; with the key that opens them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

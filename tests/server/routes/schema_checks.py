@@ -1,7 +1,5 @@
 """Helpers that call a route and check the response against the OpenAPI schema."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import socket

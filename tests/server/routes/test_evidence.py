@@ -1,7 +1,5 @@
 """Tests of the cache that all readers of the health state share."""
 
-from __future__ import annotations
-
 import asyncio
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Tests for the routes that compare the configuration's versions, roll back to one, and merge an edit."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

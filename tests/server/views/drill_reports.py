@@ -1,7 +1,5 @@
 """An example report of a drill."""
 
-from __future__ import annotations
-
 from agent.api.reports import DrilledHierarchy, DrillReport, PlanWanted
 from tests.api.example_reports import move_plan, timeline
 

@@ -1,7 +1,5 @@
 """Tests for the service addresses in the status of a hierarchy."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

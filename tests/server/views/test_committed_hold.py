@@ -1,7 +1,5 @@
 """Tests the status field on which `kage unprotect` relies before it deletes a hierarchy."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.core.enums import Quorum

@@ -1,7 +1,5 @@
 """Tests when the status warns of different configurations, with real agents in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the SVG chart of a drill, which compares planned and measured durations."""
 
-from __future__ import annotations
-
 from xml.etree import ElementTree as ET
 
 import msgspec

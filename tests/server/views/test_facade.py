@@ -2,8 +2,6 @@
 interface.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Iterator

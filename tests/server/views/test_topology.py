@@ -1,7 +1,5 @@
 """Tests of the topology report, from example facts and from real agents in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import fields
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The surroundings of the account services on db-01 of the reference cluster, without an agent."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of the alarm for a subnet that has had the route, and uses a route table without it."""
 
-from __future__ import annotations
-
 import shlex
 from typing import Any
 

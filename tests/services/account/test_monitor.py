@@ -1,7 +1,5 @@
 """Tests of the periodic checks of the AWS account, and of their budget."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any

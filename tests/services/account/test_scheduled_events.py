@@ -1,7 +1,5 @@
 """Tests that an AWS scheduled event moves hierarchies only if an operator or the configuration approves."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from unittest.mock import Mock

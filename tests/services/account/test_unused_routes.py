@@ -1,7 +1,5 @@
 """Tests that the routes of a deleted address are deleted only if they are the cluster's and are unused."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Run the seeded simulations of real agents, test their mutants, or replay one seed with its trace."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

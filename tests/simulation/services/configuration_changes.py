@@ -4,8 +4,6 @@ Each change adds a marker (an unused rule) to the text on which it is based, so 
 contains.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

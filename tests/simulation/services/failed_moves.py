@@ -1,7 +1,5 @@
 """After a planned move with one fault of its target or its stop, the service runs again without a command."""
 
-from __future__ import annotations
-
 import asyncio
 
 from agent.core.context import NodeContext

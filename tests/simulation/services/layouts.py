@@ -1,7 +1,5 @@
 """Random cluster layouts for the simulations of planned operations and of `kage plan`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 

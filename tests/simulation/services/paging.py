@@ -1,7 +1,5 @@
 """Each outage and loss of protection is paged, planned work is not, and nothing served is called down."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable

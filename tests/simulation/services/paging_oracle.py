@@ -1,7 +1,5 @@
 """Compares the pages and the reports with the ground truth, using the delays of notifications.md."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import dataclass

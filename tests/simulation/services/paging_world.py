@@ -3,8 +3,6 @@
 Nothing here reads a status or an event. It uses only the hosts' power, resources and links.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """Planned operations without a fault fence no node and force no stop, in any order or all at once."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from dataclasses import replace

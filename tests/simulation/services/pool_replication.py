@@ -1,7 +1,5 @@
 """The desired state of a pool survives the faults of voters, and those faults move no instance."""
 
-from __future__ import annotations
-
 import asyncio
 
 from agent.pools import replication

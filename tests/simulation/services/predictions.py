@@ -1,7 +1,5 @@
 """What `kage plan` predicts is what happens, also if a voter is already down."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

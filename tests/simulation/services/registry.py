@@ -1,7 +1,5 @@
 """The registry of service simulations and their mutants."""
 
-from __future__ import annotations
-
 import pkgutil
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """Runs the oracle of the simulation `paging` on the sequences of faults that once went unreported."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

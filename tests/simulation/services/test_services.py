@@ -1,7 +1,5 @@
 """Runs the first seeds and the regression seeds of each service simulation."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.services import registry

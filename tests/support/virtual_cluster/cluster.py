@@ -1,7 +1,5 @@
 """The virtual cluster: its hosts, its history, its invariants and the function that runs a scenario."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys
@@ -10,7 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import chdir, redirect_stdout
 from pathlib import Path
 from random import Random
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 from agent.comm.keys import KEY_BYTES
 from agent.core.effects import Kind, Notice
@@ -21,7 +19,6 @@ from tests.support.virtual_cluster.kernel import PROCESS, Clock, Loop
 from tests.support.virtual_cluster.network import Network
 from tests.support.virtual_cluster.system import virtual_system
 
-T = TypeVar("T")
 HOST_NAMES = "abcde"
 START_S = 1_000.0  # the virtual clock's reading at the start of a simulation
 MAX_DURATION_S = 3_600.0
@@ -184,7 +181,7 @@ class VirtualCluster:
 
         agent.conditions._log = report
 
-    def run(self, scenario: Callable[[VirtualCluster], Awaitable[T]]) -> T:
+    def run[T](self, scenario: Callable[[VirtualCluster], Awaitable[T]]) -> T:
         async def bounded() -> T:
             async with asyncio.timeout(MAX_DURATION_S):
                 return await scenario(self)
@@ -235,7 +232,7 @@ class _TraceHandler(logging.Handler):
                 self._cluster.log(f"{process.host.name}:   {text}")
 
 
-def simulate(
+def simulate[T](
     scenario: Callable[[VirtualCluster], Awaitable[T]],
     seed: int = 0,
     *,

@@ -1,7 +1,5 @@
 """The simulated counterparts of the arbiter's store, the guardian, the journal and a recovery kit."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from itertools import count

@@ -1,7 +1,5 @@
 """A virtual host: its power, its resources, its guardian, and what systemd does with its agent."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import errno
@@ -12,7 +10,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from agent.api.reports import StatusReport
 from agent.arbiters.conditional import ConditionalArbiter
@@ -33,7 +31,6 @@ from tests.support.virtual_cluster.kernel import Process, Program, current_proce
 if TYPE_CHECKING:
     from tests.support.virtual_cluster.cluster import VirtualCluster
 
-T = TypeVar("T")
 UNITS = Path(__file__).parents[3] / "systemd"
 RESTART_DELAY_S = 0.1
 
@@ -135,7 +132,7 @@ class Host:
 
     # Operations
 
-    async def call(self, work: Coroutine[Any, Any, T]) -> T:
+    async def call[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` inside the agent's process. Raise AgentGoneError if the agent ends first."""
         if self.process is None:
             work.close()

@@ -4,8 +4,6 @@ Every task and callback belongs to the process in whose context it was created (
 the hosts' own logic belong to no process.
 """
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import contextvars
@@ -16,14 +14,13 @@ from concurrent.futures import Future
 from functools import partial
 from itertools import count
 from random import Random
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from tests.support.virtual_time import VirtualTime
 
 if TYPE_CHECKING:
     from tests.support.virtual_cluster.host import Host
 
-T = TypeVar("T")
 PROCESS = contextvars.ContextVar["Process | None"]("process", default=None)
 _PROGRAM = contextvars.ContextVar["Program | None"]("program", default=None)
 BLOCKING_CALL_S = (0.000_2, 0.003)  # the range of the duration of a disk operation
@@ -45,7 +42,7 @@ class Process:
         self.context = contextvars.Context()
         self.context.run(PROCESS.set, self)
 
-    def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def spawn[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run `work` as a task of this process."""
         return self.host.cluster.loop.create_task(work, context=self.context.copy())
 
@@ -110,7 +107,7 @@ class Loop(asyncio.BaseEventLoop):
                 self.call_soon(task.cancel)
         return task
 
-    def start_blocking_call(self, work: Callable[[], T]) -> Future[T]:
+    def start_blocking_call[T](self, work: Callable[[], T]) -> Future[T]:
         """Run `work` after a short delay, as a worker thread would, unless its process has ended by then."""
         future, process = Future[T](), PROCESS.get()
         future.set_running_or_notify_cancel()
@@ -169,7 +166,7 @@ class Program:
         self._request: Callable[[], Coroutine[Any, Any, Any]] | None = None
         self._response = Future[Any]()
 
-    async def run(self, main: Callable[[], T]) -> T:
+    async def run[T](self, main: Callable[[], T]) -> T:
         """Run `main` to its end, and serve its calls of `wait` on the event loop."""
         result, context = Future[T](), contextvars.copy_context()
 
@@ -198,7 +195,7 @@ class Program:
                 self._resume(result)
         return result.result()
 
-    def wait(self, request: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def wait[T](self, request: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Block the program until the event loop has run `request`, and return its result."""
         self._request = request
         self._paused.release()

@@ -3,8 +3,6 @@
 A host with the number N has every address whose last byte is N. The other bytes select the comm path.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import errno

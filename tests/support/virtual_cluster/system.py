@@ -5,8 +5,6 @@ Invariants:
   AWS, a real guardian, a watchdog device nor a self-fence command.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """The owner's response to a failure: a failover, a rollback or local retries, and the record of failures."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 

@@ -13,8 +13,6 @@ Invariants:
   since been healthy for at least `STABLE_MS`.
 """
 
-from __future__ import annotations
-
 from agent.core.context import NodeContext
 from agent.core.enums import PeerStanding, Phase, ResourceState
 from agent.core.ids import Instant, NodeId, Tag, later

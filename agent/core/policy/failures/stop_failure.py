@@ -17,8 +17,6 @@ Invariants:
   causes no self-fence, unless a resource that did work has failed.
 """
 
-from __future__ import annotations
-
 from agent.core.authority.contract import AuthorityStatus
 from agent.core.context import NodeContext
 from agent.core.effects import Effect, FenceMyself, Kind, SelfFenceRecord, Severity, notify

@@ -10,8 +10,6 @@ Invariants:
   hierarchy and has never passed its check.
 """
 
-from __future__ import annotations
-
 from agent.core.context import NodeContext
 from agent.core.effects import Effect
 from agent.core.enums import Health

@@ -14,8 +14,6 @@ Invariants:
 - A leave that has succeeded is never revoked.
 """
 
-from __future__ import annotations
-
 from agent.core.context import NodeContext
 from agent.core.effects import Effect, Kind, Severity, notify
 from agent.core.enums import RUNS, Phase, ResourceState

@@ -8,8 +8,6 @@ Invariant: a setback delays only optional moves. It never delays an operator's c
 takeover from a lost owner, or the failover of a resource that is down.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from agent.core.context import NodeContext

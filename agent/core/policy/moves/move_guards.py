@@ -1,7 +1,5 @@
 """The decision whether an owner may start a move now, according to the guards in `move_rules`."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from agent.core.context import NodeContext

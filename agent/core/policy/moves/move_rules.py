@@ -5,8 +5,6 @@
 Invariant: readiness is a criterion and never a guard, so it prevents no move.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import NamedTuple
 

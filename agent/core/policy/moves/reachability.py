@@ -15,8 +15,6 @@ Invariants:
   takeover that would have happened if the lost comm path were the only one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from agent.core.context import NodeContext

@@ -15,8 +15,6 @@ Invariants:
   already be serving clients, because AWS can apply a change without confirming it.
 """
 
-from __future__ import annotations
-
 from agent.core.context import NodeContext
 from agent.core.events import RollbackAssessed
 from agent.core.ids import Instant, NodeId, later

@@ -1,7 +1,5 @@
 """Automatic switchback of a hierarchy to a node of higher priority (`switchback = "automatic"`)."""
 
-from __future__ import annotations
-
 from agent.core.context import NodeContext
 from agent.core.enums import Switchback
 from agent.core.ids import Instant, NodeId, later

@@ -8,8 +8,6 @@ Invariants:
 - The preference only ranks eligible nodes. It makes no node ineligible, and moves no running hierarchy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 

@@ -16,8 +16,6 @@ Invariants:
   reset at each boot.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from agent.core.authority.contract import AuthorityStatus

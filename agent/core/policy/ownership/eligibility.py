@@ -3,8 +3,6 @@
 This node evaluates its own eligibility from local state. For peers, it relies on their reports.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from agent.core import identity_conflicts

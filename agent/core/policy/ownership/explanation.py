@@ -1,7 +1,5 @@
 """Human-readable explanation of why this node does or does not run a hierarchy, based on `takeover`."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from agent.core.context import NodeContext

@@ -5,8 +5,6 @@ Invariants:
 - A confirmation never applies to a term of that node that this node did not know when it was given.
 """
 
-from __future__ import annotations
-
 from agent.core import identity_conflicts
 from agent.core.authority.forced_quorum import way_out
 from agent.core.context import NodeContext

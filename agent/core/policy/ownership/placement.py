@@ -9,8 +9,6 @@ cannot keep the hierarchy down. The wait starts when the first node is able to o
 cluster with more hierarchies than a node campaigns for at once (`campaign_rounds`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

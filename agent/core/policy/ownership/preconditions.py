@@ -14,8 +14,6 @@ Invariants:
 - A takeover that an operator requested skips the isolation check and the confirmation.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from agent.core.authority.registers import without_suspect

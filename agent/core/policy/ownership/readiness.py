@@ -9,8 +9,6 @@ Invariants:
 - Readiness orders a takeover only if an election settles any disagreement.
 """
 
-from __future__ import annotations
-
 from agent.core.context import NodeContext
 from agent.core.enums import PeerStanding, Quorum
 from agent.core.events import ReadinessChecked

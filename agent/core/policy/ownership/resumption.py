@@ -15,8 +15,6 @@ Invariants:
   configuration change.
 """
 
-from __future__ import annotations
-
 from agent.core.context import NodeContext
 from agent.core.enums import Fencing, PeerStanding, Quorum
 from agent.core.ids import FOREVER, HierarchyId, Instant, later

@@ -13,8 +13,6 @@ After the election is won, a lost owner that must be fenced still delays the sta
 (`NodeContext.awaits_fencing`).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from agent.core.authority.election import campaign_rounds

@@ -13,8 +13,6 @@ Invariants:
 - A voter's wait is limited (`shutdown.departure_deadline`). Safety never depends on it.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from agent.core.authority.contract import AuthorityStatus

@@ -15,8 +15,6 @@ Invariants:
 - Authority never depends on maintenance. A node that has not yet received a record takes over as usual.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

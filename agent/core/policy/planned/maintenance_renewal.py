@@ -15,8 +15,6 @@ Invariants:
 - A renewal never supersedes an operator's command.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from agent.core.context import NodeContext

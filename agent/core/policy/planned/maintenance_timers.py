@@ -11,8 +11,6 @@ Invariants:
   have had the startup grace period to report.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from agent.core.context import NodeContext

@@ -1,7 +1,5 @@
 """Distinguishes planned stops and starts from those that a failure causes."""
 
-from __future__ import annotations
-
 from agent.core.context import NodeContext
 from agent.core.effects import Effect, Kind, Severity
 from agent.core.events import DrainChanged

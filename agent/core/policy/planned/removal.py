@@ -9,8 +9,6 @@ Invariants:
   restarts, until the host has a configuration that lists the removal.
 """
 
-from __future__ import annotations
-
 from agent.core.authority.state import RejoinState
 from agent.core.context import NodeContext
 from agent.core.effects import Effect, Kind, Severity, notify

@@ -8,8 +8,6 @@ Invariants:
   vote (`policy.planned.departure`). Both waits end at `departure_deadline`.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from agent.core.authority.contract import AuthorityStatus

@@ -12,8 +12,6 @@ Invariants:
 - No commit of the in-sync set waits for a record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 

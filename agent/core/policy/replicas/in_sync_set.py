@@ -14,8 +14,6 @@ Invariants:
   no alarm. The grace period restarts with each new owner and each agent restart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

@@ -14,8 +14,6 @@ cluster key. `Register.in_sync` lists the in-sync replicas, and each node's kit 
 holds (`ReplicaReport`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 

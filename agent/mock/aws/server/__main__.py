@@ -1,7 +1,5 @@
 """Serve the account that `Cloud.prepare` has stored in the directory of the only argument, until killed."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import sys

@@ -1,7 +1,5 @@
 """The AWS API: moto, called for one request at a time, so that a conditional write is atomic."""
 
-from __future__ import annotations
-
 import io
 import re
 import threading

@@ -4,8 +4,6 @@ A request has only those keys that the Service Authorization Reference lists for
 type, so a policy that depends on any other key denies the call, as it would on AWS.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime

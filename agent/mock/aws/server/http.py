@@ -1,7 +1,5 @@
 """A threaded WSGI server that leaves no thread or socket behind after `close`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

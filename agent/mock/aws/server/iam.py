@@ -4,8 +4,6 @@ AWS authorizes every resource that a call acts on. The resource types of each ac
 Authorization Reference. `condition_keys` supplies the values for the conditions of the caller's policies.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """IMDSv2 for one instance. It requires a token, and serves the identity, the ENIs and credentials."""
 
-from __future__ import annotations
-
 import json
 import re
 import secrets

@@ -4,8 +4,6 @@ Two further patches cache work that moto repeats for every call. The patches app
 were written against moto 5.2.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache

@@ -1,7 +1,5 @@
 """Creation of an account's resources through the API, with the IDs that the account prescribes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from contextlib import AbstractContextManager

@@ -5,8 +5,6 @@ route that was not updated, or that has no target, therefore causes an outage th
 So does a route to an ENI whose source/destination check is enabled.
 """
 
-from __future__ import annotations
-
 import subprocess
 import threading
 

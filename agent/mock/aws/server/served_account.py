@@ -1,7 +1,5 @@
 """One account in moto, with its API, its metadata service and the requests that control it."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterable, Mapping

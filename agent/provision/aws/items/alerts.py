@@ -1,7 +1,5 @@
 """The SNS topic for the cluster's notices, its subscriptions, and the alarm for a silent cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The arbiter's DynamoDB table, and a cluster's records in it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The interface of one thing in an AWS account."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Iterable
 
 import msgspec

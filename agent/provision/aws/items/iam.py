@@ -4,8 +4,6 @@ Invariants:
 - A statement that the set-up did not add to a policy is never removed or changed.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from itertools import count

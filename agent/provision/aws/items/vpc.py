@@ -1,7 +1,5 @@
 """The cluster's instances, and its settings in the VPC."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 

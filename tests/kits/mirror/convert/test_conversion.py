@@ -1,7 +1,5 @@
 """Tests for converting a disk into a leg and back: the preconditions, and a power cut at every write."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Iterator

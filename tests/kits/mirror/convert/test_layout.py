@@ -1,7 +1,5 @@
 """Tests for the layout and label of a converted disk, and for the parsers of filesystem superblocks."""
 
-from __future__ import annotations
-
 import subprocess
 import zlib
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Fixtures for the tests of the fine bitmap."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.kits.mirror.fine.fake_host import FakeHost, FakeMd

@@ -1,7 +1,5 @@
 """A fake host for the fine bitmap: its block devices are files, and its device mapper and md are models."""
 
-from __future__ import annotations
-
 import errno
 import os
 import select

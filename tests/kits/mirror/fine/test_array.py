@@ -1,7 +1,5 @@
 """Tests for creating, replacing and stopping a fine bitmap."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that incomplete or misdirected I/O on the devices of a fine bitmap raises an error."""
 
-from __future__ import annotations
-
 import os
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Tests which bitmap pages are hot under which load, and where a fine bitmap lies."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Tests that a slot for hot pages never overwrites data that another user keeps on a RAM disk."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

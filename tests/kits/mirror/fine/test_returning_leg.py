@@ -1,7 +1,5 @@
 """Tests when the ones on a returning leg may be ignored, and that they otherwise enlarge its resync."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from unittest.mock import AsyncMock, Mock

@@ -1,7 +1,5 @@
 """Tests that a leg's disk covers md's bits wherever a table change is interrupted."""
 
-from __future__ import annotations
-
 import errno
 from contextlib import nullcontext, suppress
 from itertools import count

@@ -1,7 +1,5 @@
 """Tests for the background task that moves busy bitmap pages to RAM."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import sys

@@ -1,7 +1,5 @@
 """Tests for reading, growing and holding a leg that md reaches through a wrapper."""
 
-from __future__ import annotations
-
 import fcntl
 import sys
 

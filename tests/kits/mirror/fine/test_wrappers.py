@@ -1,7 +1,5 @@
 """Tests the agent's side of a table change."""
 
-from __future__ import annotations
-
 import os
 from types import SimpleNamespace
 from uuid import uuid4

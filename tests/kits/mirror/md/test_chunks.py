@@ -1,7 +1,5 @@
 """Tests that `Chunks`, which stores ranges of bitmap chunks, behaves like a set of integers."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the removal of the empty slot that an interrupted recording leaves in a superblock."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any

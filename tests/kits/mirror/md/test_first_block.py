@@ -1,7 +1,5 @@
 """Tests that the write of a note does not make udev probe the leg."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

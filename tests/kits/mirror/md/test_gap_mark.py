@@ -1,7 +1,5 @@
 """Tests of the mark that makes a new source distrust its bitmap for one absent leg."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from dataclasses import replace

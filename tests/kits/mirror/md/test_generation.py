@@ -1,7 +1,5 @@
 """Exhaustive tests of the rule that recognizes a restored leg, and tests of the notes' encodings."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from uuid import UUID

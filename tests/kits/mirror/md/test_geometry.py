@@ -1,7 +1,5 @@
 """Tests for the bitmap chunk size: its defaults, mdadm's limits, and the finding for an unusable value."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

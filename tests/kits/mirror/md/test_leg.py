@@ -1,7 +1,5 @@
 """Tests that `read_leg` returns a `Leg` or a `NoLeg` for any content of a device, and never raises."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from dataclasses import replace

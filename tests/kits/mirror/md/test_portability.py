@@ -1,7 +1,5 @@
 """Tests for the superblock fields that older kernels reject."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the source's checks of a target's disk before a resync and before a reconnect."""
 
-from __future__ import annotations
-
 import asyncio
 from uuid import UUID
 

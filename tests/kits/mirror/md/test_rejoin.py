@@ -1,7 +1,5 @@
 """Tests that a returning leg receives every differing chunk or a full resync, however the legs diverged."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests for marking an interrupted full resync as resumable."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

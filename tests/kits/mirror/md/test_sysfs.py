@@ -1,7 +1,5 @@
 """Tests for reading and controlling an md array through sysfs, including inactive and changing arrays."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import io

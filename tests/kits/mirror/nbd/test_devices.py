@@ -1,7 +1,5 @@
 """Tests for the NBD netlink code that run on any kernel. tests/lab/test_nbd.py tests real NBD devices."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

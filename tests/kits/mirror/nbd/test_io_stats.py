@@ -1,7 +1,5 @@
 """Tests for deriving a block device's stall time and latency from samples of its kernel I/O counters."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

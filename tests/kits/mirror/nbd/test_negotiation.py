@@ -1,7 +1,5 @@
 """Tests that each operation of an NBD client session succeeds or raises a clear error within its timeout."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Constants and helpers for the tests that use a relay."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of the async relay in virtual time: it pipelines commits, and a slow target never appears to hang."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests that the relay forwards all bytes in both directions until either connection closes."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests for the relay in async mode: write ordering, the backlog bound and the record of unsent writes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests for the checks that decide whether, and how, `LegController` overwrites a target's disk."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Tests that `LegController` trusts only a member that an agent has added, whoever else adds its leg."""
 
-from __future__ import annotations
-
 import errno
 from dataclasses import replace
 

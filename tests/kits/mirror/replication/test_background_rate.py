@@ -1,7 +1,5 @@
 """Tests that the rate of a background pass follows the speed of the slowest leg."""
 
-from __future__ import annotations
-
 import pytest
 
 from agent.core.ids import Instant

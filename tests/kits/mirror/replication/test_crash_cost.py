@@ -1,7 +1,5 @@
 """Tests for the estimate of the resync that a crash of the source would cause."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from unittest.mock import AsyncMock, Mock

@@ -1,7 +1,5 @@
 """Tests for disconnecting a `Link` whose real async relay waits for a hung target."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

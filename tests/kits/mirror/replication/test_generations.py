@@ -1,7 +1,5 @@
 """Tests of when the source writes a generation, and of what it then reports to the voters."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

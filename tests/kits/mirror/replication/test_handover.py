@@ -1,7 +1,5 @@
 """Tests for replacing the working connection of an in-sync leg."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from types import SimpleNamespace

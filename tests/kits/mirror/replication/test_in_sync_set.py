@@ -2,8 +2,6 @@
 pending.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for `LegController` in async mode, in which a replica may lag behind the source."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests that a leftover recording is found and ended, and that no healthy leg is taken for one."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import json

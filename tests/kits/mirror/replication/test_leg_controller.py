@@ -1,7 +1,5 @@
 """Tests for when `LegController` attaches, reconnects, resyncs and detaches a target's leg."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Tests for how `LegHealth` measures the time for which a leg has been unresponsive."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import cast
 

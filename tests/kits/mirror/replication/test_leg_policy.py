@@ -1,7 +1,5 @@
 """Tests for the pure policy that chooses the next step for a leg, and for its retry backoff."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

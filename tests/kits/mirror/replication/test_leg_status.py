@@ -1,7 +1,5 @@
 """Tests for the status of a leg, on which the source's background tasks and the operator rely."""
 
-from __future__ import annotations
-
 import errno
 from dataclasses import replace
 from unittest.mock import AsyncMock

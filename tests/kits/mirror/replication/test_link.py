@@ -1,7 +1,5 @@
 """Tests for `Link`: choosing a comm path, and recovering a connection's state after an agent restart."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

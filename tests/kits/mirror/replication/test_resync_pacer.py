@@ -1,7 +1,5 @@
 """Tests for the duty cycle of a resync's bursts, and for the task that applies it to the array."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections.abc import AsyncIterator

@@ -2,8 +2,6 @@
 disk.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from agent.core.ids import Instant

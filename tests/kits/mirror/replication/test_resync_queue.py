@@ -1,7 +1,5 @@
 """Tests that legs are resynced one at a time, and that a bitmap-based resync preempts a full resync."""
 
-from __future__ import annotations
-
 import pytest
 
 from recovery_kits.mirror.replication.resync_queue import ResyncQueue, ResyncQueuedError

@@ -1,7 +1,5 @@
 """Tests for the return of a leg that was dropped as too slow."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the disks that another program adds to the array on the source's host."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, call

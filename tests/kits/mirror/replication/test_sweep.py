@@ -1,7 +1,5 @@
 """Tests of when a sweep starts and stops, on a directory that stands in for md's sysfs attributes."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

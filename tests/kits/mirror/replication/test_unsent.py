@@ -2,8 +2,6 @@
 received.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import json

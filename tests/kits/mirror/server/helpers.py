@@ -1,7 +1,5 @@
 """Helpers that connect to a disk server and inspect its processes."""
 
-from __future__ import annotations
-
 import time
 
 from recovery_kits.mirror.nbd.negotiation import Session, negotiate

@@ -1,7 +1,5 @@
 """Tests of the real disk server on loop devices whose backing file can fail writes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Tests that a disk server exits when neither an agent nor a client has used it for the expiry timeout."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 

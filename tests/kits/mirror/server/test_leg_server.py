@@ -2,8 +2,6 @@
 stopping.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal
@@ -301,7 +299,7 @@ def _is_alive(pid: int) -> bool:
     """Return whether the process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 

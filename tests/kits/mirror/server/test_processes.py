@@ -1,7 +1,5 @@
 """Tests that a disk server process is attributed to the correct leg, even while it is in exec or exiting."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Tests for the disk server's request handling, on a fake disk whose operations complete in any order."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random
