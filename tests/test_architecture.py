@@ -6,6 +6,7 @@ import sys
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import cache
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
@@ -161,9 +162,20 @@ def imports(root: Path, *, for_types: bool = False) -> list[Import]:
     ]
 
 
+@cache
+def parse_imports(source: str) -> ast.Module:
+    """Parse a module up to the first top-level definition after its last import, which is much faster."""
+    start = max((found.end() for found in re.finditer(r"import\b", source)), default=0)
+    definition = re.compile(r"\n\n(@|class |def |async def )").search(source, start)
+    try:
+        return ast.parse(source[: definition.start()] if definition else source)
+    except SyntaxError:  # The definition is inside a string.
+        return ast.parse(source)
+
+
 def _targets(name: str, path: Path, known: dict[str, Path], for_types: bool) -> Iterator[str]:
     package = name if path.name == "__init__.py" else name.rpartition(".")[0]
-    for node in _walk(ast.parse(path.read_text()), for_types):
+    for node in _walk(parse_imports(path.read_text()), for_types):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -187,6 +199,7 @@ def is_within(module: str, part: str) -> bool:
     return module == part or module.startswith(part + ".")
 
 
+@cache
 def position(module: str, scope: str) -> tuple[int, int] | None:
     """Return the layer and the group of a module within one scope of LAYERS, or None if it has none."""
     places = {
@@ -374,6 +387,18 @@ def test_import_that_violates_layers_is_detected(tree: Path, module: str, source
     (tree / module).parent.mkdir(exist_ok=True)
     (tree / module).write_text(source)
     assert len(layer_violations(imports(tree))) == 1
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "import enum\n\ndef f(): ...\n\nclass C:\n    import random\n\ndef g(): ...\n",
+        'import random\nPROGRAM = """\n\ndef f(): ...\n"""\n',
+    ],
+)
+def test_import_is_found_among_definitions(tree: Path, source: str) -> None:
+    (tree / "agent/core/ids.py").write_text(source)
+    assert impure_imports(imports(tree)) == ["agent.core.ids imports random"]
 
 
 def test_import_cycle_is_reported_with_its_modules(tree: Path) -> None:
