@@ -7,14 +7,12 @@ separate virtual environment, build/checkov.
 
 import json
 import os
-import platform
 import re
 import subprocess
 from pathlib import Path
 
 import pytest
 
-from packages.target import BuildTarget, find_distribution_python
 from tests.machines.machine import PROJECT
 from tests.support import locked_tools
 from tests.terraform import tool
@@ -35,8 +33,7 @@ def run(*argv: str) -> subprocess.CompletedProcess[str]:
 def checkov() -> str:
     """Install the locked version of checkov if necessary, and return the path of its program."""
     # Its dependency orjson has no wheel for Python 3.15.
-    python = BuildTarget(python=find_distribution_python(), machine=platform.machine()).find_interpreter()
-    return str(locked_tools.install("checkov", python) / "checkov")
+    return str(locked_tools.install("checkov", "/usr/bin/python3") / "checkov")
 
 
 def exceptions(root: Path) -> dict[Finding, str]:
