@@ -1,14 +1,13 @@
 # `make help` lists the targets. Each target first installs its own dependencies (requirements/needs.toml).
 # `make test ONLY="tests/core -k lost"` runs a subset of the tests.
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-vpc demo-loopback demo-lab test test-changed test-slow test-cpu-bound test-lab test-mysql test-python test-long test-fresh \
-	test-all test-apps lab lab-database lab-mariadb lab-wordpress lab-mediawiki lab-selinux providers mysql postgresql python terraform lint bench \
+.PHONY: help demo demo-vpc demo-loopback demo-lab test test-changed test-slow test-cpu-bound test-lab test-mysql test-lowest test-long test-fresh \
+	test-all test-apps lab lab-database lab-mariadb lab-wordpress lab-mediawiki lab-selinux providers mysql postgresql terraform lint bench \
 	soak soak-leaks soak-client ruff simulate search mutants docs reference packages audit release setup lock clean
 
 PYTHON := .venv/bin/python
 SEEDS ?= 2000
 HOURS ?= 1
-PYTHON_VERSION = 3.11
 unexport PYTHONDONTWRITEBYTECODE # Otherwise, each of the hundreds of test processes would recompile its modules.
 
 help: ## List the targets
@@ -97,11 +96,10 @@ test-apps: setup-test+slow ## Damage the standbys of real applications, or compa
 test-mysql: mysql setup-test+slow ## Test the mysql kit against MySQL 8.0 and 8.4
 	$(PYTEST) -m long $(or $(ONLY),tests/kits/databases)
 
-# The tests expect their environment in .venv, so another Python needs another clone. Python comes from conda-forge.
-OTHER = $(CURDIR)/build/python/$(PYTHON_VERSION)
-test-python: python ## Run `make test demo`, or ONLY some tests, on the last commit with PYTHON_VERSION=3.11 and the lowest dependencies
-	rm -rf "$(OTHER)/clone" && git -c advice.detachedHead=false clone --quiet . "$(OTHER)/clone"
-	cd "$(OTHER)/clone" && ../bin/python requirements/prepare.py lint test && \
+# The tests expect their environment in .venv, so other versions of the libraries need another clone.
+test-lowest: setup-test ## Run `make test demo`, or ONLY some tests, on the last commit with the lowest admitted library versions
+	rm -rf build/lowest && git -c advice.detachedHead=false clone --quiet . build/lowest
+	cd build/lowest && ../../$(PYTHON) requirements/prepare.py lint test && \
 		$(PYTHON) -m pip install --quiet --no-compile --no-deps --require-hashes --only-binary :all: \
 			--requirement requirements/lowest.lock && \
 		$(if $(ONLY),$(BY_TEST) -m "quick or slow" $(ONLY),$(MAKE) test demo)
@@ -151,10 +149,6 @@ mysql: ## Fetch MySQL 8.0 and 8.4 from conda-forge (600 MB)
 postgresql: ## Fetch PostgreSQL 16 from conda-forge, for the test of a major upgrade
 	test -x build/postgresql/16/bin/postgres || micromamba create --yes --quiet --prefix "$(CURDIR)/build/postgresql/16" \
 		--override-channels --channel conda-forge postgresql=16
-
-python: # Fetch PYTHON_VERSION from conda-forge.
-	test -x "$(OTHER)/bin/python" || micromamba create --yes --quiet --prefix "$(OTHER)" \
-		--override-channels --channel conda-forge python=$(PYTHON_VERSION)
 
 terraform: setup-terraform ## Test the Terraform modules, and scan them with checkov
 	KAGE_CHECKOV=1 $(PYTEST) -m lab tests/terraform

@@ -111,7 +111,7 @@ PARTS = (
         tests=("tests/packaging/*", "!tests/packaging/test_upgrading.py"),
         inputs=("packages/*", "systemd/*", "requirements/runtime.lock", "!packages/version.py"),
     ),
-    Part("python", Unit.PART, inputs=("requirements/*.lock",), turn=2),
+    Part("lowest", Unit.PART, inputs=("requirements/*.lock",), turn=2),
     Part("simulation", Unit.PART),  # The first 300 seeds run every day.
     Part("matrices", Unit.CASE, tests=_MATRICES),
 )

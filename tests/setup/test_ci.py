@@ -83,7 +83,7 @@ def test_steps_that_wait_for_their_day_are_named_and_fetch_nothing(tmp_path: Pat
     assert done.returncode == 0
     assert "these too)\nmysql: make test-mysql\nsimulation: seeds 300 to 999\n" in done.stdout
     assert not re.search("mysql|providers", commands)
-    for command in ("test\n", "test-lab ROTATION=2027-01-03", "test-python", "simulate SEEDS=300"):
+    for command in ("test\n", "test-lab ROTATION=2027-01-03", "test-lowest", "simulate SEEDS=300"):
         assert command in commands
 
 
