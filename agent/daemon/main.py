@@ -44,7 +44,6 @@ from agent.system import log
 from agent.system.blocking import DiskRunner
 from agent.system.files.instance_lock import DirectoryInUseError, lock_directories, mark_restarting
 from agent.system.processes.memory import tune_malloc
-from agent.system.processes.posix_spawn import make_popen_release_gil
 from agent.system.processes.realtime import enable_realtime
 from agent.system.systemd import sd_notify
 from agent.system.text import sanitize
@@ -82,7 +81,6 @@ def run(
     """
     log.configure()
     tune_malloc()
-    make_popen_release_gil()
     try:
         with lock_directories((state_dir, runtime_dir)):
             open_agent, startup = prepare(config_path, node, state_dir, runtime_dir, platform=platform)

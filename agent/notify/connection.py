@@ -89,10 +89,8 @@ def tls_context(ca_file: Path | None) -> ssl.SSLContext:
     else:
         with openssl_path(ca_file) as path:
             context = ssl.create_default_context(cafile=path)
-    # Python 3.13 has changed both defaults, and all nodes must trust the same servers. The strict mode
-    # rejects a private CA without a key usage, which is what `openssl req -x509` creates.
+    # The strict mode rejects a private CA without a key usage, which is what `openssl req -x509` creates.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     return context
 
 

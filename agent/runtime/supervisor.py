@@ -69,16 +69,10 @@ class Supervisor:
 
     def start(self, group: asyncio.TaskGroup, *jobs: Job) -> list[asyncio.Task[None]]:
         """Start `jobs` in `group`, in order, and return their tasks."""
-        return [self._start(group, job) for job in jobs]
-
-    def _start(self, group: asyncio.TaskGroup, job: Job) -> asyncio.Task[None]:
-        if job.is_critical:
-            return group.create_task(job.run(), name=job.name)
-        first = asyncio.create_task(job.run(), name=job.name)  # Start it now, to preserve the jobs' order.
-        supervising = group.create_task(self._keep_running(job, first), name=f"supervise {job.name}")
-        # The supervising task may be cancelled before it runs.
-        supervising.add_done_callback(lambda _: first.cancel())
-        return supervising
+        return [
+            group.create_task(job.run() if job.is_critical else self._keep_running(job), name=job.name)
+            for job in jobs
+        ]
 
     def report(self, name: str, error: Exception, *, is_for_takeover: bool = False) -> int:
         """Log a task's failure, and raise an alarm if it is the first of a series.
@@ -106,17 +100,13 @@ class Supervisor:
         )
         return earlier
 
-    async def _keep_running(self, job: Job, attempt: asyncio.Task[None]) -> None:
-        """Restart `job` with backoff after each failure, until it returns normally.
-
-        Each attempt is a separate task, because in Python 3.11 a failed TaskGroup can leave its parent marked
-        as being cancelled.
-        """
+    async def _keep_running(self, job: Job) -> None:
+        """Restart `job` with backoff after each failure, until it returns normally."""
         supervising = asyncio.current_task()
         assert supervising is not None
         while True:
             try:
-                await attempt
+                await job.run()
             except Exception as error:  # noqa: BLE001 (a defect in a feature must not stop the heartbeats)
                 earlier = self.report(job.name, error, is_for_takeover=job.is_for_takeover)
             else:
@@ -125,7 +115,6 @@ class Supervisor:
             if supervising.cancelling():  # The job failed while it was being cancelled.
                 raise asyncio.CancelledError
             await asyncio.sleep(_backoff_s(earlier))
-            attempt = asyncio.create_task(job.run(), name=job.name)
 
 
 def _backoff_s(earlier_failures: int) -> float:

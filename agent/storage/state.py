@@ -123,7 +123,7 @@ class Store:
             connection = sqlite3.connect(self._path, timeout=1, check_same_thread=False, isolation_level=None)
             try:
                 # Exclusive mode needs no WAL index file, for which a full disk would have no space.
-                # With `execute`, Python 3.15 would report a full disk as an InternalError, like damage.
+                # With `execute`, Python would report a full disk as an InternalError, like damage.
                 connection.executescript(
                     "PRAGMA locking_mode=EXCLUSIVE; PRAGMA journal_mode=WAL; PRAGMA synchronous=FULL"
                 )

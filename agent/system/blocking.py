@@ -17,7 +17,7 @@ from agent.system.threads import SPARE_THREADS
 async def shielded[T](future: asyncio.Future[T]) -> T:
     """Await a future that continues if the caller is cancelled, and whose error is then discarded.
 
-    Since Python 3.14, `asyncio.shield` logs such an error with a traceback, even if it is expected.
+    `asyncio.shield` would log such an error with a traceback, even if it is expected.
     """
     if not future.done():
         future.add_done_callback(lambda done: done.cancelled() or done.exception())

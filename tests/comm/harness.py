@@ -9,7 +9,6 @@ import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from dataclasses import replace
 from ipaddress import IPv4Address
-from typing import cast
 
 from agent.comm.comm import Comm
 from agent.comm.keys import KEY_BYTES, Keyring
@@ -177,8 +176,8 @@ class Relay(asyncio.DatagramProtocol):
         self._to = to
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # In Python 3.11, the concrete transport does not inherit from this class.
-        self._transport = cast(asyncio.DatagramTransport, transport)
+        assert isinstance(transport, asyncio.DatagramTransport)
+        self._transport = transport
 
     def datagram_received(self, data: bytes, _address: object) -> None:
         self.captured.append(data)

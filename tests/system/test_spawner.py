@@ -16,7 +16,7 @@ from agent.process import launcher
 from agent.process.runner import Runner
 from agent.system.processes import command, spawner
 from agent.system.processes.child import Child
-from agent.system.processes.posix_spawn import make_popen_release_gil, posix_spawn
+from agent.system.processes.posix_spawn import posix_spawn
 from agent.system.processes.spawner import Lane, spawn
 from tests.support.fake_kit import action_harness, returning
 from tests.support.stalled_program import StalledProgram
@@ -40,9 +40,7 @@ async def test_loop_runs_while_launcher_waits_for_disk(stalled, tmp_path):
 
 
 @on_loop
-async def test_loop_runs_while_subprocess_waits_for_disk_in_worker_thread(stalled, monkeypatch):
-    monkeypatch.setattr(subprocess, "_USE_VFORK", True, raising=False)
-    make_popen_release_gil()
+async def test_loop_runs_while_subprocess_waits_for_disk_in_worker_thread(stalled):
     running = asyncio.create_task(asyncio.to_thread(subprocess.check_call, [stalled.path, "true"]))
     await until(stalled.is_awaited)
     stalled.release()

@@ -1,7 +1,7 @@
 """A binding of posix_spawn(3) that releases the GIL until the program has been executed.
 
-`os.posix_spawn` holds the GIL while the child waits for the disk or for a processor, and so does
-`subprocess.Popen` in Debian 12's Python. Either would stop the event loop even from another thread.
+`os.posix_spawn` holds the GIL while the child waits for the disk or for a processor, which would stop the
+event loop even from another thread.
 """
 
 import ctypes
@@ -10,12 +10,10 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
 from collections.abc import Mapping, Sequence
 
 from agent.system.processes.active_spawns import track_spawn
 
-_VFORK_RELEASES_GIL = (3, 11, 5)
 _SETSIGDEF = 0x04  # The flags are from spawn.h.
 _SETSID = 0x80
 # Python ignores the first two signals, and glibc would make the child ignore its two internal ones.
@@ -26,12 +24,6 @@ _libc = ctypes.PyDLL(None)  # These calls never block, so they keep the GIL.
 _posix_spawn = ctypes.CDLL(None).posix_spawn
 # Before glibc 2.34, the child relies on O_CLOEXEC, which Python sets on every descriptor.
 _add_close_from = getattr(_libc, "posix_spawn_file_actions_addclosefrom_np", lambda *_: 0)
-
-
-def make_popen_release_gil() -> None:
-    """Keep a worker thread's use of `subprocess` from stopping the event loop, at the cost of a full fork."""
-    if sys.version_info[:3] < _VFORK_RELEASES_GIL:
-        vars(subprocess)["_USE_VFORK"] = False  # The module's documentation provides this switch.
 
 
 def resolve_program(name: str, env: Mapping[str, str]) -> str:

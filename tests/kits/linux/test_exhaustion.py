@@ -29,6 +29,6 @@ def test_device_lookup_raises_on_descriptor_exhaustion(
     (tmp_path / "sys/class/net/md0/device").mkdir(parents=True)
     monkeypatch.setattr(Path, call, none_left)
     if call == "iterdir":
-        monkeypatch.setattr(Path, "glob", lambda *_: iter(()))  # In Python 3.12, glob hides the error.
+        monkeypatch.setattr(Path, "glob", lambda *_: iter(()))  # `glob` hides the error.
     with pytest.raises(OSError, match="Too many open files"):
         find(tmp_path)
