@@ -284,7 +284,7 @@ class Kind(DeclaredEnum):
     PEER_ALIVE = "peer-alive", MOMENTARY
     PEER_LOST = "peer-lost", Derived("node-absent")
     PEER_LEFT = "peer-left", Derived("node-absent")
-    PEER_UNSUPPORTED = "peer-unsupported", Lasting(), 8
+    PEER_UNSUPPORTED = "peer-unsupported", Lasting()
     OWNERSHIP_SOUGHT = "ownership-sought", MOMENTARY
     OWNERSHIP_TAKEN = "ownership-taken", MOMENTARY
     OWNERSHIP_RELEASED = "ownership-released", MOMENTARY
@@ -300,7 +300,7 @@ class Kind(DeclaredEnum):
     ADOPTED = "adopted", MOMENTARY
     ACTION_FINISHED = "action-finished", MOMENTARY
     RESOURCE_FAILED = "resource-failed", Derived()
-    FAILURE_EVIDENCE = "failure-evidence", MOMENTARY, 8
+    FAILURE_EVIDENCE = "failure-evidence", MOMENTARY
     RESOURCE_RECOVERED = "resource-recovered", MOMENTARY
     RESOURCE_UNKNOWN = "resource-unknown", Derived()
     # The hierarchy's verdict shows these two, so they add no health problem of their own.
@@ -313,10 +313,10 @@ class Kind(DeclaredEnum):
     CLIENTS_CUT_OFF = "clients-cut-off", Lasting(health="down", on_owner=True)
     ADDRESS_MISSED = "address-missed", Lasting(health="down", on_owner=True)
     # These four also open an outage. See `agent.health.client_faults`.
-    SUBNET_UNROUTED = "subnet-unrouted", Lasting(), 8
-    CERTIFICATE_OUTDATED = "certificate-outdated", Lasting(on_owner=True), 8
-    CLIENTS_WAITING = "clients-waiting", Lasting(on_owner=True), 8
-    CONNECTIONS_EXHAUSTED = "connections-exhausted", Lasting(on_owner=True), 8
+    SUBNET_UNROUTED = "subnet-unrouted", Lasting()
+    CERTIFICATE_OUTDATED = "certificate-outdated", Lasting(on_owner=True)
+    CLIENTS_WAITING = "clients-waiting", Lasting(on_owner=True)
+    CONNECTIONS_EXHAUSTED = "connections-exhausted", Lasting(on_owner=True)
     RESOURCE_SLOW = "resource-slow", Lasting()
     WRITES_STALLED = "writes-stalled", Lasting(health="down", ends_with="writes-resumed", on_owner=True)
     WRITES_RESUMED = "writes-resumed", MOMENTARY

@@ -28,16 +28,11 @@ from functools import cache
 from typing import Any, Final, cast
 
 from agent.core.enums import Action, Holds, Phase, ReadinessState, Reason, ResourceState
-from agent.core.messages import (
-    Forward,
-    Message,
-    Register,
-    ResourceReport,
-)
+from agent.core.messages import Forward, Message, Register
 
 FIRST_VERSION = 1  # the version of a heartbeat that announces none
 CURRENT_VERSION = 9  # the version of this agent
-OLDEST_SUPPORTED_VERSION = 7  # the version of the previous release, the only other one that a cluster may mix
+OLDEST_SUPPORTED_VERSION = 8  # the version of the previous release, the only other one that a cluster may mix
 OUTPUT_VERSION = 8  # the first version that keeps output out of its sentences (`agent.core.text.output`)
 DECLARED_FILES_VERSION = 8  # the first version that compares the files that units declare (`OwnerNeeds`)
 COPY_TEST_VERSION = 8  # the first version that tests a copy of files, and tells of an untested reload
@@ -61,10 +56,7 @@ class NewEnumMember:
 NEW_ENUM_MEMBERS: dict[Enum, NewEnumMember] = {}
 # The fields that the previous release lacks, with the lowest cluster version in which they are sent. A field
 # with `OLDEST_SUPPORTED_VERSION` is always sent, so it must be safe for an older agent to ignore it.
-NEW_FIELDS: dict[tuple[type, str], int] = {
-    (ResourceReport, "output"): OLDEST_SUPPORTED_VERSION,  # It is only displayed.
-    (ResourceReport, "serves"): OLDEST_SUPPORTED_VERSION,  # It is only displayed.
-}
+NEW_FIELDS: dict[tuple[type, str], int] = {}
 # The message and command types that the previous release lacks, with the version that introduced them.
 NEW_MESSAGE_TYPES: dict[type, int] = {}
 

@@ -6,13 +6,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from agent.config.additions import find_additions
-from agent.core.protocol_version import OUTPUT_VERSION
 from recovery_kits.generic.kit import GenericKit
-
-
-def test_new_key_is_found_with_its_path():
-    document = {"notify": {"pager": {"kind": "webhook", "include_output": False}, "log": {"kind": "webhook"}}}
-    assert find_additions(document) == {"notify.pager.include_output": OUTPUT_VERSION}
 
 
 def test_new_key_and_value_of_kit_are_found_also_in_override_of_pool_resource():

@@ -14,7 +14,8 @@ _INTRODUCTION = """
 An agent cannot read the settings of a later release. `kage config apply` rejects a change that introduces one
 until every node, including each worker, is known to run that release. Remove them before a
 [downgrade](../how-to/upgrade.md#downgrade-the-nodes).
-The oldest supported release cannot read these settings:
+"""
+_TABLE_HEAD = """The oldest supported release cannot read these settings:
 
 | Place | Settings |
 |---|---|
@@ -26,8 +27,12 @@ def section() -> str:
     rows = defaultdict[str, list[str]](list)
     for place, setting in _settings():
         rows[place].append(setting)
-    return _INTRODUCTION + "".join(
-        f"| {place} | {', '.join(sorted(rows[place]))} |\n" for place in sorted(rows)
+    if not rows:
+        return f"{_INTRODUCTION}The oldest supported release can read every setting.\n"
+    return (
+        _INTRODUCTION
+        + _TABLE_HEAD
+        + "".join(f"| {place} | {', '.join(sorted(rows[place]))} |\n" for place in sorted(rows))
     )
 
 

@@ -20,7 +20,6 @@ from tests.lab.uml import UmlGuest
 from tests.machines.machine import PROJECT, wait_until
 from tests.machines.reference import CLIENTS, VIRTUAL_ADDRESS, environment
 from tests.packaging import build_cache
-from tests.released.moved_modules import render_import
 from tests.support.logs import LOGS
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(3_600)]
@@ -50,8 +49,8 @@ ec2.create_tags(Resources=tables, Tags=[dict(Key=key, Value=value)])
 KILLING_SYNC = '#!/bin/sh\n/bin/sync "$@"\nif CONDITION; then rm $0; ALSO; kill -KILL $PPID; fi\n'
 CANCEL_REPETITION = "systemctl stop 'kagemusha-resume-*'"
 # Starting a process is so slow in a guest that the default checks of a whole application would saturate it.
-KAGE_FOR_GUESTS = f"""#!/opt/kagemusha/bin/python -I
-{render_import("agent.protect.tables")}
+KAGE_FOR_GUESTS = """#!/opt/kagemusha/bin/python -I
+from agent.protect import tables
 from agent.cli.main import main
 render, slow = tables.resource_table, dict(check_interval="60s", timeouts=dict(quick_check="120s"))
 tables.resource_table = lambda name, tag, comment, keys: render(
@@ -60,9 +59,9 @@ tables.resource_table = lambda name, tag, comment, keys: render(
 raise SystemExit(main())
 """
 # For the same reason, a standby checks its readiness only on request. A busy host also stalls the disks.
-AGENT_FOR_GUESTS = f"""#!/opt/kagemusha/bin/python -I
+AGENT_FOR_GUESTS = """#!/opt/kagemusha/bin/python -I
 from agent.cli.main import main
-{render_import("agent.readiness.schedule")}
+from agent.readiness import schedule
 from recovery_kits.mirror import kit
 schedule.SETTLE_S = schedule.INITIAL_DELAY_S = schedule.FIRST_RETRY_S = 3_600
 kit.DISK_HUNG_TIMEOUT_MS = 120_000

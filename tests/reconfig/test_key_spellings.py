@@ -9,6 +9,7 @@ from agent.core.protocol_version import OLDEST_SUPPORTED_VERSION
 from tests.support.in_process_agent import ME, PEER
 from tests.support.in_process_pair import WEB, running_node, running_pair, text
 from tests.support.messages import fields
+from tests.support.new_syntax import declare_new_key, program_with_new_key
 from tests.support.waiting import on_loop, until, wait_until
 from tests.support.workers import POOL_TIMEOUT_S, WORKERS, WorkerCluster
 
@@ -19,6 +20,11 @@ __all__ = ["text"]
 ORIGINAL, PREFERRED = (f'{WEB}{key}.restore = "3min"\n' for key in ("limits", "timeouts"))
 PAGER = '\n[notify.pager]\nkind = "webhook"\nurl = "http://127.0.0.1:9/"\n'
 NEW_KEY = f"{PAGER}include_output = true\n"
+
+
+@pytest.fixture(autouse=True)
+def new_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    declare_new_key(monkeypatch, "include_output")
 
 
 @on_loop
@@ -65,6 +71,7 @@ async def test_new_key_that_was_active_at_startup_is_rejected_only_for_peer_know
 
 def test_new_key_is_rejected_until_every_worker_confirms_its_version(tmp_path: Path) -> None:
     cluster = WorkerCluster(tmp_path)
+    cluster.program = program_with_new_key("include_output")
     changed = (tmp_path / "cluster.toml").read_text() + NEW_KEY
     try:
         cluster.start_agents("a", "b", *WORKERS[:2])

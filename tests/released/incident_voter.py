@@ -7,20 +7,20 @@ import json
 import sys
 
 import msgspec
-from agent.api.incidents.ledger import Ledger
-from agent.api.incidents.observations import observe
-from agent.api.incidents.tracker import IncidentTracker
 
+from agent import version
 from agent.api.reports import StatusReport
 from agent.api.reports.evidence import Evidence
-from agent.core import protocol_version
+from agent.health.incidents.ledger import Ledger
+from agent.health.incidents.observations import observe
+from agent.health.incidents.tracker import IncidentTracker
 from agent.i18n import texts
 from agent.notify.incident import Announcement
 from agent.storage.notice_log import decode_notice
 
 
 def main():
-    assert not hasattr(protocol_version, "OUTPUT_VERSION"), "this is not the code of an earlier release"
+    assert version().startswith("0+"), "this is not the code of an earlier release"
     for call in map(json.loads, sys.stdin):
         result = None
         match call:

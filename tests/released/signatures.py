@@ -3,6 +3,7 @@ code.
 """
 
 import inspect
+from annotationlib import Format, get_annotations
 from collections.abc import Callable
 from enum import Enum
 from typing import Any
@@ -29,7 +30,7 @@ def describe(value: Any) -> Tree:
 def describe_call(function: Callable[..., Any]) -> Tree:
     """Describe the parameters of a callable: their positions, keywords and literal defaults."""
     try:
-        parameters = inspect.signature(function).parameters.values()
+        parameters = inspect.signature(function, annotation_format=Format.FORWARDREF).parameters.values()
     except ValueError:  # An exception class without its own constructor has no signature.
         return {}
     tree: Tree = {}
@@ -49,7 +50,7 @@ def describe_call(function: Callable[..., Any]) -> Tree:
 def _describe_class(cls: type) -> Tree:
     members: Tree = {}
     for base in filter(is_product_code, cls.__mro__):
-        for name in (*inspect.get_annotations(base), *vars(base)):
+        for name in (*get_annotations(base, format=Format.FORWARDREF), *vars(base)):
             if not name.startswith("_"):
                 member = getattr(cls, name, None)
                 members[name] = describe_call(member) if inspect.isroutine(member) else {}

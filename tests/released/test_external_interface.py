@@ -20,7 +20,6 @@ TLS_DEFAULT_CHANGE = ".tls: False became None"
 # An existing mirror keeps its bitmap, and a new one gets a chunk size that suits its disk.
 CHUNK_DEFAULT_CHANGE = ".bitmap_chunk_kib: 64 became None"
 # The key `defaults` is accepted and has no effect, so the model does not list the hierarchies that set it.
-DEFAULTS_KEY_CHANGE = "cluster.toml: hierarchy.* HierarchyTable: defaults: default: '0.5' became None"
 DEFAULTS_MODEL_CHANGES = (".with_new_defaults is gone", ".with_0_7_defaults is gone")
 # By default, a move is announced, a unit has a start guard, and NFS clients have time to reclaim their locks.
 SAFE_DEFAULT_CHANGES = (
@@ -28,13 +27,6 @@ SAFE_DEFAULT_CHANGES = (
     ".guard: False became True",
     ".grace_ms: 15000 became 90000",
 )
-SAFE_DEFAULT_KEYS = (
-    "cluster.toml: hierarchy.*.resource.* IpParameters: announce: default: False became None",
-    "cluster.toml: hierarchy.*.resource.* NfsParameters: grace: default: 15000 became 90000",
-    "cluster.toml: hierarchy.*.resource.* SystemdParameters: guard: default: False became None",
-)
-# The manual offered this option only for a cluster with an agent before 0.4.0.
-STANDBY_OPTION_CHANGE = "kage: kage protect: --standby is gone"
 # The deleted messages. List an id here only if no release has stored it in an event.
 DELETED_MESSAGES = {
     "apply-later-by-hand",
@@ -66,7 +58,7 @@ def test_external_interface_of_release_has_no_breaking_changes(monkeypatch: pyte
     for name in ("KAGE_CONFIG", "KAGE_SOCKET", "KAGE_STATE_DIR"):
         monkeypatch.delenv(name, raising=False)
     changes = breaking_changes(offered(ROOT), recorded(PREVIOUS_RELEASE, "offered.json"))
-    assert list(changes) == [STANDBY_OPTION_CHANGE, DEFAULTS_KEY_CHANGE, *SAFE_DEFAULT_KEYS]
+    assert list(changes) == ["contract: P is gone"]  # No page shows this type variable.
 
 
 @pytest.mark.slow

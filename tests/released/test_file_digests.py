@@ -19,14 +19,11 @@ from pathlib import Path
 from unittest.mock import AsyncMock
 import msgspec
 from recovery_kits.contract import Same
-from tests.released.moved_modules import import_moved
-
-read_files = import_moved("agent.readiness.comparison.history").read_files
-Scope = import_moved("agent.readiness.comparison.scope").Scope
-HostFacts = import_moved("agent.readiness.comparison.fingerprint").HostFacts
-read_file = import_moved("agent.readiness.files.disk").read_file
-code = import_moved("agent.readiness.essentials.code")
-CodeDigests, CodeTree = code.CodeDigests, code.CodeTree
+from agent.readiness.comparison.fingerprint import HostFacts
+from agent.readiness.comparison.history import read_files
+from agent.readiness.comparison.scope import Scope
+from agent.readiness.essentials.code import CodeDigests, CodeTree
+from agent.readiness.files.disk import read_file
 
 async def main(root):
     paths = [*sorted(root.iterdir()), root / "missing"]

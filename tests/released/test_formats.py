@@ -32,23 +32,11 @@ from tests.released.recorders.rpc import methods
 from tests.released.schema import schema
 
 # The JSON fields that were added to the topics of the previous release, which ignores them.
-ADDED_FIELDS = {
-    "diagnoses": {"reason", "output", "lines", "observations"},
-    "essentials": {"scripted_log_directories"},
-    "examine-paths": {"is_private"},
-    "host": {"jobs", "is_test", "protected_hierarchy"},
-    "pool-report": {"output"},
-    "pool-show": {"output"},
-    "readiness": {"was_serving"},
-    "resource-activity": {"output"},
-    "shortfalls": {"was_serving"},
-    "takeover-needs": {"directories"},
-    "used-paths": {"learned"},
-}
+ADDED_FIELDS: dict[str, set[str]] = {}
 # The JSON fields that the previous release sends, but reads only from peers of even earlier releases.
-RETIRED_FIELDS = {"configuration": {"earlier"}, "host": {"outdated"}}
+RETIRED_FIELDS: dict[str, set[str]] = {}
 # The topics that the previous release sends only to peers of even earlier releases.
-RETIRED_TOPICS = {"relied-on", "stop-with"}
+RETIRED_TOPICS: set[str] = set()
 ZLIB_HEADER = b"x"  # No JSON document begins with it.
 
 

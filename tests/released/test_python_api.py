@@ -16,11 +16,8 @@ from tests.released.signatures import describe
 pytestmark = pytest.mark.slow
 
 CONFIG = Path(__file__).parent / "files" / "bucket.toml"
-# The changelog describes each of these.
-INTENDED_CHANGES = [
-    "recovery_kits.ip: IpKit: members: announcement_notes is gone",
-    "recovery_kits.nfs: NfsParameters: parameters: grace_ms: default: 15000 became 90000",
-]
+# No page shows these type variables, which the syntax of PEP 695 has replaced.
+INTENDED_CHANGES = ["agent.api.client: T is gone", "recovery_kits.testing: T is gone"]
 
 
 def test_public_names_keep_their_signatures() -> None:

@@ -69,7 +69,10 @@ def test_released_state_db_loads_without_loss(state: Path, meant: dict[str, Any]
 OLD_AGENT = """
 import asyncio, sys
 from pathlib import Path
-from agent.runtime.store import Store
+try:
+    from agent.storage.state import Store
+except ModuleNotFoundError:  # The release is older than 0.8.0.
+    from agent.runtime.store import Store
 
 async def main():
     store = Store(Path(sys.argv[1]), *sys.argv[2:])
@@ -188,7 +191,10 @@ import asyncio, sys
 from pathlib import Path
 from uuid import UUID
 from recovery_kits.mirror.operator_settings import OperatorSettings
-from recovery_kits.mirror.unsent import Unsent
+try:
+    from recovery_kits.mirror.replication.unsent import UnsentWrites as Unsent
+except ModuleNotFoundError:  # The release is older than 0.8.0.
+    from recovery_kits.mirror.unsent import Unsent
 
 async def main():
     folder = Path(sys.argv[1])

@@ -17,7 +17,6 @@ from agent.config.toml.positions import KeyPath
 from agent.config.toml.reader import Table, parameters_of, read_known, reject_unknown, subtables
 from agent.config.toml.values import Problems, convert, did_you_mean, join_or, show
 from agent.core.effects import Kind, Severity
-from agent.core.protocol_version import OUTPUT_VERSION
 
 MAX_URL_LENGTH = 2_048  # In characters.
 _SMTP_PORTS = {"starttls": 587, "tls": 465, "none": 25}
@@ -83,7 +82,6 @@ class NotifyTable:
         Meta(
             description="Whether the notifications quote what applications, scripts and checks have printed. "
             "That output may contain any secret, so set this only for a destination that you trust with it.",
-            extra={"since": OUTPUT_VERSION},
         ),
     ] = False
 
@@ -201,7 +199,6 @@ class WebhookParameters:
         Meta(
             description="The format of the requests. Defaults to `slack` for the URL of a Slack incoming "
             "webhook, and otherwise to `json`.",
-            extra={"since": 8},
         ),
     ] = None
     secret_file: Annotated[
