@@ -2,10 +2,12 @@
 build/releases/.
 """
 
+import io
 import json
 import os
 import shutil
 import subprocess
+import tarfile
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -63,8 +65,8 @@ def checkout(commit: str) -> Path:
     ).stdout  # fmt: skip
     folder.parent.mkdir(parents=True, exist_ok=True)
     staging = folder.with_name(f"{commit}.{os.getpid()}")
-    staging.mkdir()  # Extract with tar, because `tarfile` in Debian 12's Python has no extraction filters.
-    subprocess.run(["tar", "-x", "-C", staging], input=archive, check=True, timeout=60)
+    with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
+        tar.extractall(staging)
     _write_dist_info(staging, commit)
     try:
         staging.rename(folder)
