@@ -4,6 +4,8 @@ The manual keeps the paths of the repository, so its relative links work if thei
 Hatchling loads this file by its path, as a build hook, so it cannot import the other modules of `packages`.
 """
 
+from __future__ import annotations
+
 import re
 from pathlib import Path
 from typing import Any

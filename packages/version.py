@@ -3,6 +3,8 @@
 The build backend runs this file on its own, so it may import only the standard library.
 """
 
+from __future__ import annotations
+
 import os
 import re
 import shutil

@@ -1,10 +1,12 @@
-"""Measures the outage that clients see during a drill, by opening TCP connections repeatedly."""
+"""Measures the outage that clients see during a drill, by opening TCP connections repeatedly.
+
+`kage lab check` also runs this module on the client's own Python, which may be as old as 3.9.
+"""
 
 from __future__ import annotations
 
 import socket
 import time
-from itertools import pairwise
 from threading import Event, Thread
 
 from agent.config.toml.host_port import HostPort
@@ -41,7 +43,7 @@ class OutageProbe:
     def longest_gap_ms(self) -> int:
         """Return the longest interval without a successful connection, even one that has not ended."""
         times = [*self._success_times, *self._stopped_at]
-        return round(1_000 * max((after - before for before, after in pairwise(times)), default=0))
+        return round(1_000 * max((after - before for before, after in zip(times, times[1:])), default=0))
 
     def __enter__(self) -> OutageProbe:
         self._thread.start()

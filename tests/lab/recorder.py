@@ -3,6 +3,8 @@
 It acknowledges each record only after the record is durable on disk.
 """
 
+from __future__ import annotations
+
 import os
 import socket
 import sys

@@ -3,6 +3,8 @@
 This module imports no product code, because a release's interpreter loads it.
 """
 
+from __future__ import annotations
+
 from importlib import import_module
 from types import ModuleType
 

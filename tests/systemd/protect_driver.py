@@ -5,6 +5,8 @@ request or configuration change whose description contains TEXT. A second fault 
 repeats the killed command. Set WITH_NEWER_AGENT if a command before 0.6.0 talks to this source tree's agent.
 """
 
+from __future__ import annotations
+
 import os
 import signal
 import sys

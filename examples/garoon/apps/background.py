@@ -4,6 +4,8 @@ The program holds a lock on a file that contains its PID. flock(1) on that file 
 program has exited, even if the PID has been reused.
 """
 
+from __future__ import annotations
+
 import fcntl
 import os
 import signal

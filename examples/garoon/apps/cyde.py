@@ -7,6 +7,8 @@ is acknowledged but not stored. Lines that arrive together share one fsync (grou
 succeeds if the engine responds. Only the standard library is used.
 """
 
+from __future__ import annotations
+
 import os
 import selectors
 import socket

@@ -4,6 +4,8 @@
 store a tick. Only the standard library is used.
 """
 
+from __future__ import annotations
+
 import socket
 import sys
 import time

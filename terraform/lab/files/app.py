@@ -5,6 +5,8 @@ Usage: `app PORT DATABASE DATABASE_PORT`. It responds with 200 and the database'
 with 503 if the database is unavailable. The load balancer's health check relies on this status.
 """
 
+from __future__ import annotations
+
 import socket
 import sys
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
