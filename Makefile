@@ -1,9 +1,9 @@
 # `make help` lists the targets. Each target first installs its own dependencies (requirements/needs.toml).
 # `make test ONLY="tests/core -k lost"` runs a subset of the tests.
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-vpc demo-loopback demo-lab test test-changed test-slow test-cpu-bound test-lab test-mysql test-lowest test-long test-fresh \
-	test-all test-apps lab lab-database lab-mariadb lab-wordpress lab-mediawiki lab-selinux providers mysql postgresql terraform lint bench \
-	soak soak-leaks soak-client ruff simulate search mutants docs reference packages audit release setup lock clean
+.PHONY: help demo demo-vpc demo-loopback demo-lab test test-changed test-slow test-cpu-bound test-lab test-mysql test-lowest gate long-needs test-fresh \
+	test-apps lab lab-database lab-mariadb lab-wordpress lab-mediawiki lab-selinux providers mysql postgresql terraform lint bench \
+	soak soak-leaks soak-client soak-repetitions ruff simulate search mutants docs reference packages audit release setup lock clean
 
 PYTHON := .venv/bin/python
 SEEDS ?= 2000
@@ -34,7 +34,8 @@ demo-lab: lab ## Run the demo in virtual machines, with a mirror (as root)
 	$(PYTHON) -m tests.demo lab $(ARGS)
 
 # CI sets ROTATION to `off`, or to the date whose share of the expensive tests it runs (tests/rotation/schedule.py).
-PYTEST := $(PYTHON) -m pytest$(if $(ROTATION), -p tests.rotation.plugin --rotation $(ROTATION))
+# With FOR_GATE=1, the passes of a target count for `make gate`.
+PYTEST := $(PYTHON) -m pytest$(if $(ROTATION), -p tests.rotation.plugin --rotation $(ROTATION))$(if $(FOR_GATE), -p tests.gate.plugin)
 SLOWEST ?= 10 # The number of tests and of files whose durations each parallel run lists.
 # Use two workers per processor, because the tests spend half of their time waiting.
 SHARED := $(PYTEST) --durations $(SLOWEST) --numprocesses $(shell expr 2 \* $$(nproc))
@@ -45,7 +46,7 @@ CPU_BOUND := tests/core tests/scenarios tests/simulation
 BESIDE := nice -n 15 $(PYTEST) --durations $(SLOWEST) --timeout 3600 --numprocesses $$(nproc) --dist worksteal \
 	-m slow $(CPU_BOUND)
 
-# tests/support/suites.py assigns each test to one of the suites quick, slow, lab and long.
+# tests/support/suites.py assigns each test to one of the suites quick, slow, lab, long and soak.
 GUESTS := tests/lab tests/terraform
 # Even idle guests use processor time, and the quick tests hardly wait, so more workers would only slow each other down.
 FEWER_WORKERS := --numprocesses $(shell expr 3 \* $$(nproc) / 2)
@@ -79,10 +80,6 @@ endef
 test-cpu-bound: setup-test # CI runs these beside all of its steps, and sets WITHOUT_CPU_BOUND for test-slow.
 	$(BESIDE)
 
-test-all: ## Run every test: CI without its rotation, and then the long tests (as root; 12 hours)
-	KAGE_ROTATION=off .ci/run
-	$(MAKE) test-long
-
 test-lab: lab lab-database setup-terraform ## Run the virtual machine and Terraform tests (as root)
 ifdef ONLY
 	$(PYTEST) $(ONLY)
@@ -104,9 +101,11 @@ test-lowest: setup-test ## Run `make test demo`, or ONLY some tests, on the last
 			--requirement requirements/lowest.lock && \
 		$(if $(ONLY),$(BY_TEST) -m "quick or slow" $(ONLY),$(MAKE) test demo)
 
-test-long: lab lab-database lab-mariadb lab-wordpress lab-mediawiki lab-selinux lab-stock mysql postgresql setup-test+slow+long ## Run or resume the long tests before a release (select with SLICE="nfs kits")
+gate: long-needs providers setup-lint+terraform ## Run the tests that must still pass before a release (as root; select with ONLY=tests/kits)
+	$(PYTHON) -m tests.gate $(ONLY) $(ARGS)
+
+long-needs: lab lab-database lab-mariadb lab-wordpress lab-mediawiki lab-selinux lab-stock mysql postgresql setup-test+slow+long
 	$(PYTHON) -m tests.cluster.servers
-	$(PYTHON) -m tests.long $(SLICE) $(ARGS)
 
 test-fresh: setup-fresh ## Run the README's commands on a bare Debian (as root)
 	$(PYTHON) -m tests.setup.fresh $(ARGS)
@@ -165,13 +164,17 @@ bench: setup-bench ## Measure outages, cost and route changes
 	$(PYTHON) -m tests.bench
 
 SOAK = $(or $(ONLY),leaks client)
-soak: $(addprefix soak-,$(SOAK)) ## Inject random faults for HOURS=1 per test (select with ONLY=leaks or ONLY=client)
+soak: $(addprefix soak-,$(SOAK)) ## Inject random faults for HOURS=1 per test (select with ONLY=leaks, client or repetitions)
 
 soak-leaks: setup-bench
 	$(PYTHON) -m tests.bench.soak --hours $(HOURS) $(ARGS)
 
 soak-client: setup-test+slow $(if $(findstring --guests,$(ARGS)),lab-database)
 	$(PYTHON) -m tests.soak --hours $(HOURS) $(ARGS)
+
+soak-repetitions: long-needs # Run further seeds, sizes and power cuts, which take hours regardless of HOURS.
+	KAGE_BALANCER=all KAGE_PAGES=all KAGE_REPLAY=all KAGE_CHANGES=50 KAGE_REQUESTS_S=150 KAGE_KILLS=50 KAGE_TARGET_KILLS=20 \
+		$(PYTEST) -m "soak or exhaustive" $(ARGS)
 
 simulate: setup-simulate ## Simulate SEEDS=2000 clusters with random faults, then real agents in virtual time
 	$(PYTHON) -m tests.simulation.compiled --seeds $(SEEDS) --scale 100 $(ARGS)

@@ -177,7 +177,7 @@ nav:
       - Soak tests: docs/development/soak.md
       - Application tests: docs/development/applications.md
       - Continuous integration: docs/development/ci.md
-      - Long tests: docs/development/long-tests.md
+      - The release gate and the long tests: docs/development/long-tests.md
       - Guarantees and their tests: docs/development/guarantees.md
       - Benchmark methods: docs/development/benchmarks.md
       - Releasing: docs/development/releasing.md

@@ -51,7 +51,7 @@ def describe(selection: Selection) -> Iterator[str]:
         ("Quick and slow tests", selection.own - guests),
         ("Only the quick tests", selection.related - guests),
         ("No test was found for", selection.unmatched),
-        ("Affected, but left to `make test-lab` and `make test-long`", guests),
+        ("Affected, but left to `make test-lab` and `make gate`", guests),
     ):
         if paths:
             yield f"{title}: {summarize(paths)}"

@@ -61,6 +61,12 @@ def changed_files(root: Path, base: str) -> list[str]:
     return sorted(set((tracked + untracked).split("\0")) - {""})
 
 
+def list_files(root: Path) -> list[str]:
+    """Return the files that git does not ignore, including untracked and deleted ones."""
+    names = _git(root, "ls-files", "--cached", "--others", "--exclude-standard", "-z")
+    return sorted(set(names.split("\0")) - {""})
+
+
 def default_base(root: Path) -> str:
     """Return the current branch's upstream, or else the main branch, or else HEAD."""
     for base in ("@{upstream}", "origin/main", "main"):
@@ -84,7 +90,7 @@ def select(root: Path, changed: Iterable[str]) -> Selection:
     tree, selection = SourceTree(root), Selection()
     for path in changed:
         own, related = tree.tests_of(path)
-        selection.types |= _matches(path, TYPED)
+        selection.types |= matches(path, TYPED)
         selection.own |= own
         selection.related |= related
         if not own and not related:
@@ -98,15 +104,15 @@ class SourceTree:
 
     def __init__(self, root: Path) -> None:
         files = (file for top in ("tests", "recovery_kits") for file in (root / top).rglob("*.py"))
-        self._imports = {file.relative_to(root).as_posix(): set(_imported_names(file)) for file in files}
-        self._tests = set(filter(_is_test, self._imports))
+        self._imports = {file.relative_to(root).as_posix(): set(imported_names(file)) for file in files}
+        self._tests = set(filter(is_test, self._imports))
 
     def tests_of(self, path: str) -> tuple[set[str], set[str]]:
         """Return the file's own tests, and its related tests."""
         own, related = self._nearest_tests(path)
         for tests, table in ((own, OWNERS), (related, READERS)):
             for prefix, patterns in table.items():
-                if _matches(path, patterns):
+                if matches(path, patterns):
                     tests.update(self.tests_below(prefix))
         return own, related
 
@@ -130,7 +136,7 @@ class SourceTree:
         fixtures = [user.removesuffix("conftest.py") for user in users if user.endswith("/conftest.py")]
         # A module that no test imports is usually a program that the tests beside it start.
         found = users.intersection(self._tests).union(*map(self.tests_below, fixtures))
-        return found if found or _is_test(path) else self._beside(path)
+        return found if found or is_test(path) else self._beside(path)
 
     def _tests_of_kit(self, path: str) -> tuple[set[str], set[str]]:
         """Return the tests of the kit that contains `path`, and those of the modules that build on it."""
@@ -179,7 +185,7 @@ class SourceTree:
         }
 
 
-def _imported_names(file: Path) -> Iterator[str]:
+def imported_names(file: Path) -> Iterator[str]:
     """Yield the dotted names that a file imports. The project has no relative imports.
 
     Only the import statements are parsed, which is ten times faster and tolerates a file in mid-edit.
@@ -195,7 +201,7 @@ def _imported_names(file: Path) -> Iterator[str]:
             yield from (alias.name for alias in node.names)
 
 
-def _is_test(path: str) -> bool:
+def is_test(path: str) -> bool:
     return path.startswith("tests/") and fnmatch(PurePosixPath(path).name, "test_*.py")
 
 
@@ -203,5 +209,7 @@ def _directory(path: str) -> str:
     return path.rpartition("/")[0]
 
 
-def _matches(path: str, patterns: Iterable[str]) -> bool:
-    return any(fnmatch(path, pattern) for pattern in patterns)
+def matches(path: str, patterns: Iterable[str]) -> bool:
+    """Return whether the last pattern that matches `path` includes it. A leading `!` excludes."""
+    matching = [pattern for pattern in patterns if fnmatch(path, pattern.removeprefix("!"))]
+    return bool(matching) and not matching[-1].startswith("!")

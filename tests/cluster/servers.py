@@ -1,6 +1,6 @@
 """Describes real Debian servers for end-to-end tests: how to configure, query and misconfigure each one.
 
-`python -m tests.cluster.servers` (`make test-long`) unpacks nginx and BIND under build/servers. The packages
+`python -m tests.cluster.servers` (`make gate`) unpacks nginx and BIND under build/servers. The packages
 are never installed, so none of their services can start on the host.
 """
 

@@ -115,6 +115,7 @@ def build_and_switch_over(shop: PostgresqlExample, way: str) -> None:
     assert shop.missing(rows, "db-02") == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("batch", batches(KILLS), ids=batch_name)
 def test_repeated_owner_power_cuts_lose_no_acknowledged_row(
     unshared_shop: PostgresqlExample, batch: range

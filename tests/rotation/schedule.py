@@ -3,21 +3,18 @@
 Invariants:
 - A test that belongs to no part runs every day.
 - Every other test runs at least once in `PERIOD_DAYS` consecutive days.
-- A part runs whole if one of its inputs has changed since the last release, or if that cannot be determined.
 - A test or a part that is listed in `RERUN_FILE` runs every day.
 """
 
 import zlib
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import date
 from enum import Enum
-from fnmatch import fnmatch
 from pathlib import Path
 
-from tests.changed.selection import SelectionError, changed_files
-from tests.released.checkout import PREVIOUS_RELEASE
+from tests.changed.selection import matches
 
 PERIOD_DAYS = 3
 RERUN_FILE = ".ci/rerun"
@@ -41,7 +38,6 @@ class Part:
     name: str
     unit: Unit
     tests: tuple[str, ...] = ()  # A part without tests is a step of .ci/run.
-    inputs: tuple[str, ...] = ()
     turn: int = 0  # Parts with different turns run on different days.
 
 
@@ -64,56 +60,19 @@ _MATRICES = (
     *(f"!tests/simulation/test_{name}.py" for name in ("outage", "voters", "without_quorum")),
 )
 PARTS = (
+    Part("mirror", Unit.FILE, _MIRROR_TESTS),
+    Part("lab", Unit.PART, _LAB_TESTS),
+    Part("terraform", Unit.PART, ("tests/terraform/*",), turn=1),
+    Part("ansible", Unit.PART, ("tests/ansible/*",), turn=2),
+    Part("mysql", Unit.PART),
+    # The tests of who may see and do what run every day.
     Part(
-        "mirror",
-        Unit.FILE,
-        tests=_MIRROR_TESTS,
-        inputs=(
-            *(f"recovery_kits/{kit}/*.py" for kit in ("mirror", "nfs")),
-            "agent/backups/restore/*",
-            *_MIRROR_TESTS,
-        ),
+        "console", Unit.FILE, ("tests/console/*", *(f"!tests/console/test_{n}.py" for n in _CONSOLE_ACCESS))
     ),
-    Part("lab", Unit.PART, tests=_LAB_TESTS, inputs=("tests/lab/*", "!tests/lab/test_*", *_LAB_TESTS)),
-    Part(
-        "terraform",
-        Unit.PART,
-        tests=("tests/terraform/*",),
-        inputs=("terraform/*", "tests/terraform/*", "agent/provision/aws/*", "!*.md"),
-        turn=1,
-    ),
-    Part(
-        "ansible",
-        Unit.PART,
-        tests=("tests/ansible/*",),
-        # The version in galaxy.yml changes directly after each release.
-        inputs=("ansible/*", "tests/ansible/*", "!ansible/galaxy.yml", "!*.md"),
-        turn=2,
-    ),
-    Part(
-        "mysql",
-        Unit.PART,
-        inputs=(
-            *(f"recovery_kits/{kit}/*.py" for kit in ("mysql", "mariadb", "databases")),
-            *(f"tests/kits/databases/{name}.py" for name in ("conftest", "servers", "test_mysql")),
-        ),
-    ),
-    Part(
-        "console",
-        Unit.FILE,
-        # The tests of who may see and do what run every day.
-        tests=("tests/console/*", *(f"!tests/console/test_{name}.py" for name in _CONSOLE_ACCESS)),
-        inputs=("agent/console/*",),
-    ),
-    Part(
-        "packages",
-        Unit.FILE,
-        tests=("tests/packaging/*", "!tests/packaging/test_upgrading.py"),
-        inputs=("packages/*", "systemd/*", "requirements/runtime.lock", "!packages/version.py"),
-    ),
-    Part("lowest", Unit.PART, inputs=("requirements/*.lock",), turn=2),
+    Part("packages", Unit.FILE, ("tests/packaging/*", "!tests/packaging/test_upgrading.py")),
+    Part("lowest", Unit.PART, turn=2),
     Part("simulation", Unit.PART),  # The first 300 seeds run every day.
-    Part("matrices", Unit.CASE, tests=_MATRICES),
+    Part("matrices", Unit.CASE, _MATRICES),
 )
 MIN_MATRIX_CASES = PERIOD_DAYS  # Each function thus runs every day, with some of its cases.
 
@@ -123,26 +82,17 @@ class Schedule:
     """The rotation of one checkout on one day."""
 
     day: date
-    changed: Sequence[str] | None  # The files that differ from the last release, or None if they are unknown.
     reruns: frozenset[str] = frozenset()
 
     @classmethod
     def load(cls, root: Path, day: date) -> Schedule:
-        """Read the changed files and the reruns of the checkout `root`."""
-        try:
-            changed = changed_files(root, PREVIOUS_RELEASE)
-        except SelectionError:
-            changed = None
+        """Read the reruns of the checkout `root`."""
         lines = map(str.strip, (root / RERUN_FILE).read_text().splitlines())
-        return cls(day, changed, frozenset(line for line in lines if line and not line.startswith("#")))
+        return cls(day, frozenset(line for line in lines if line and not line.startswith("#")))
 
     def runs_whole(self, part: Part) -> bool:
         """Return whether all of a part runs on this day."""
-        if self.changed is None or part.name in self.reruns:
-            return True
-        if any(_matches(path, part.inputs) for path in self.changed):
-            return True
-        return part.unit is Unit.PART and self._is_due(part.turn)
+        return part.name in self.reruns or (part.unit is Unit.PART and self._is_due(part.turn))
 
     def find_left_out(self, test_ids: Iterable[str]) -> dict[str, Part]:
         """Return the pytest node ids that do not run on this day, each with its part."""
@@ -181,7 +131,7 @@ class Schedule:
 def find_part(test_id: str) -> Part | None:
     """Return the part that contains a test, or None if the test never rotates."""
     path = test_id.partition("::")[0]
-    return next((part for part in PARTS if _matches(path, part.tests)), None)
+    return next((part for part in PARTS if matches(path, part.tests)), None)
 
 
 def name_for_rerun(test_id: str, part: Part) -> str:
@@ -189,9 +139,3 @@ def name_for_rerun(test_id: str, part: Part) -> str:
     if part.unit is Unit.PART:
         return part.name
     return test_id.partition("[" if part.unit is Unit.CASE else "::")[0]
-
-
-def _matches(path: str, patterns: Sequence[str]) -> bool:
-    """Return whether the last pattern that matches `path` includes it."""
-    matching = [pattern for pattern in patterns if fnmatch(path, pattern.removeprefix("!"))]
-    return bool(matching) and not matching[-1].startswith("!")

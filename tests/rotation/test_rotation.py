@@ -23,9 +23,9 @@ LAB = ["tests/lab/test_uml.py::test_isolation"]
 ROTATING = [*MIRROR, *MATRIX, *TERRAFORM, *ANSIBLE, *LAB]
 
 
-def count_runs(changed=(), reruns=()) -> Counter[str]:
+def count_runs(reruns=()) -> Counter[str]:
     """Return the number of days in a period on which each test of `ROTATING` runs."""
-    waiting = [Schedule(day, changed, frozenset(reruns)).find_left_out(ROTATING) for day in DAYS]
+    waiting = [Schedule(day, frozenset(reruns)).find_left_out(ROTATING) for day in DAYS]
     return Counter(test for left_out in waiting for test in ROTATING if test not in left_out)
 
 
@@ -36,19 +36,19 @@ def daily(runs: Counter[str]) -> list[str]:
 def test_each_rotating_test_and_step_runs_once_in_a_period():
     assert count_runs() == Counter(ROTATING)
     for step in (part for part in PARTS if not part.tests):
-        assert sum(Schedule(day, ()).runs_whole(step) for day in DAYS) == 1
+        assert sum(Schedule(day).runs_whole(step) for day in DAYS) == 1
 
 
 @pytest.mark.parametrize("day", DAYS, ids=str)
 def test_every_day_has_whole_files_of_the_mirror_and_cases_of_each_matrix(day):
-    left_out = Schedule(day, ()).find_left_out(ROTATING)
+    left_out = Schedule(day).find_left_out(ROTATING)
     files = Counter(test.partition("::")[0] for test in MIRROR if test not in left_out)
     assert set(files.values()) == {2}
     assert len(set(MATRIX) - left_out.keys()) in {2, 3}
 
 
 def test_function_with_few_cases_is_no_matrix():
-    assert [Schedule(day, ()).find_left_out(MATRIX[:2]) for day in DAYS] == [{}] * PERIOD_DAYS
+    assert [Schedule(day).find_left_out(MATRIX[:2]) for day in DAYS] == [{}] * PERIOD_DAYS
 
 
 @pytest.mark.parametrize(
@@ -70,25 +70,6 @@ def test_function_with_few_cases_is_no_matrix():
 def test_quorum_fencing_secrets_and_data_path_never_rotate(path):
     assert (PROJECT / path).exists()
     assert find_part(f"{path}::test_any[case]") is None
-
-
-@pytest.mark.parametrize(
-    ("changed", "expected"),
-    [
-        ("recovery_kits/mirror/md/array.py", MIRROR),
-        ("tests/lab/test_mirror_fine.py", MIRROR),
-        ("tests/lab/uml_preload.c", LAB),
-        ("tests/lab/test_uml.py", LAB),
-        ("terraform/modules/node/main.tf", TERRAFORM),
-        ("ansible/roles/kagemusha/tasks/main.yml", ANSIBLE),
-        ("ansible/galaxy.yml", []),
-        ("recovery_kits/mirror/README.md", []),
-        ("terraform/README.md", []),
-        ("tests/lab/test_data_path.py", []),
-    ],
-)
-def test_changed_input_makes_only_its_part_run_daily(changed, expected):
-    assert daily(count_runs([changed])) == expected
 
 
 @pytest.mark.parametrize(
@@ -118,22 +99,21 @@ def test_every_rerun_names_a_part_or_an_existing_file():
     assert [name for name in names if not (PROJECT / name.partition("::")[0]).is_file()] == []
 
 
-def test_nothing_rotates_in_a_tree_without_the_last_release(tmp_path: Path):
+def test_comments_and_blank_lines_are_no_reruns(tmp_path: Path):
     (tmp_path / ".ci").mkdir()
     (tmp_path / schedule.RERUN_FILE).write_bytes(b"# A comment.\r\n\r\n mysql\r\n")
-    loaded = Schedule.load(tmp_path, DAYS[0])
-    assert (loaded.find_left_out(ROTATING), loaded.reruns) == ({}, {"mysql"})
+    assert Schedule.load(tmp_path, DAYS[0]).reruns == {"mysql"}
 
 
 def test_every_pattern_matches_a_file():
-    tops = {pattern.partition("/")[0] for part in PARTS for pattern in (*part.tests, *part.inputs)}
+    tops = {pattern.partition("/")[0] for part in PARTS for pattern in part.tests}
     files = [
         os.path.relpath(Path(directory, name), PROJECT)
         for top in tops
         for directory, _, names in os.walk(PROJECT / top)
         for name in names
     ]
-    patterns = {pattern.removeprefix("!") for part in PARTS for pattern in (*part.tests, *part.inputs)}
+    patterns = {pattern.removeprefix("!") for part in PARTS for pattern in part.tests}
     assert [pattern for pattern in patterns if not any(fnmatch(file, pattern) for file in files)] == []
 
 
@@ -150,14 +130,11 @@ def test_matrix(case):
 def test_quick(case):
     pass
 """
-WITHOUT_CHANGES = "from tests.rotation import schedule\nschedule.changed_files = lambda *_: []\n"
-
-
 SAMPLE_PATH = "tests/aws_faults/test_sample.py"
 
 
 def create_project(root: Path, tests: str) -> None:
-    files = {SAMPLE_PATH: tests, "conftest.py": WITHOUT_CHANGES, schedule.RERUN_FILE: "", "pytest.ini": ""}
+    files = {SAMPLE_PATH: tests, schedule.RERUN_FILE: "", "pytest.ini": ""}
     for name, text in files.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text(text)

@@ -18,7 +18,7 @@ from tests.support.virtual_cluster import VirtualCluster, cluster_toml, simulate
 
 @pytest.mark.parametrize("nodes", ["ab", "abc"])
 @pytest.mark.parametrize(
-    "count", [pytest.param(30, marks=pytest.mark.slow), pytest.param(100, marks=pytest.mark.long)]
+    "count", [pytest.param(30, marks=pytest.mark.slow), pytest.param(100, marks=pytest.mark.soak)]
 )
 def test_boot_power_cut_and_shutdown_need_one_election_each(nodes: str, count: int) -> None:
     async def scenario(cluster: VirtualCluster) -> None:

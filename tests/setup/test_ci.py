@@ -83,8 +83,15 @@ def test_steps_that_wait_for_their_day_are_named_and_fetch_nothing(tmp_path: Pat
     assert done.returncode == 0
     assert "these too)\nmysql: make test-mysql\nsimulation: seeds 300 to 999\n" in done.stdout
     assert not re.search("mysql|providers", commands)
-    for command in ("test\n", "test-lab ROTATION=2027-01-03", "test-lowest", "simulate SEEDS=300"):
+    for command in ("test FOR_GATE=1\n", "test-lab ROTATION=2027-01-03", "test-lowest", "simulate SEEDS=300"):
         assert command in commands
+
+
+def test_only_the_steps_with_the_locked_libraries_leave_results_for_the_gate(tmp_path: Path) -> None:
+    run_ci(tmp_path)
+    commands = (tmp_path / "build/commands").read_text().splitlines()
+    targets = {command.split()[0] for command in commands if "FOR_GATE=1" in command}
+    assert targets == {"test", "test-slow", "test-cpu-bound", "test-lab", "test-mysql"}
 
 
 def test_one_variable_runs_everything(tmp_path: Path) -> None:

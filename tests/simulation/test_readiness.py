@@ -6,7 +6,7 @@ from tests.simulation import mutants, readiness
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(3), *(pytest.param(n, marks=pytest.mark.long) for n in range(3, 100))]
+    "seed", [*range(3), *(pytest.param(n, marks=pytest.mark.soak) for n in range(3, 100))]
 )
 def test_flapping_readiness_neither_delays_nor_prevents_failover(seed: int) -> None:
     assert readiness.find_violation(seed, 0) is None

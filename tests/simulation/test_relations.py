@@ -6,7 +6,7 @@ from tests.simulation import relations
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(3), *(pytest.param(n, marks=pytest.mark.long) for n in range(3, 100))]
+    "seed", [*range(3), *(pytest.param(n, marks=pytest.mark.soak) for n in range(3, 100))]
 )
 def test_relations_hold_under_random_faults(seed: int) -> None:
     assert relations.find_violation(seed, 0) is None

@@ -6,7 +6,7 @@ from tests.simulation import mutants, restored_disks
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 100))]
+    "seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 100))]
 )
 def test_cluster_recovers_without_starting_on_restored_disk(seed):
     assert restored_disks.find_violation(seed, 0) is None

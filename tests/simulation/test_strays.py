@@ -6,7 +6,7 @@ from tests.simulation.stray_faults import StrayScenario
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(3), *(pytest.param(n, marks=pytest.mark.long) for n in range(3, 100))]
+    "seed", [*range(3), *(pytest.param(n, marks=pytest.mark.soak) for n in range(3, 100))]
 )
 def test_strays_raise_alarms_and_prevent_second_instance(seed: int) -> None:
     scenario = StrayScenario(seed)

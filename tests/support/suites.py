@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 TESTS = Path(__file__).parents[1]
-SUITES = ("quick", "slow", "lab", "long")
+SUITES = ("quick", "slow", "lab", "long", "soak")
 _SLOW = (
     *("ansible/", "cluster/", "machines/", "packaging/", "setup/", "systemd/"),
     *("kits/container/", "kits/databases/", "kits/haproxy/"),
@@ -43,7 +43,7 @@ def assign(items: list[pytest.Item]) -> None:
         path = os.path.relpath(item.path, TESTS)
         if not any(marker.name in SUITES for marker in item.iter_markers()):
             item.add_marker(_default_suite(path))
-        if path.startswith("core/"):  # `make test-long` repeats these with KAGE_REPLAY=all.
+        if path.startswith("core/"):  # The soak repeats these with KAGE_REPLAY=all.
             item.add_marker("exhaustive")
     items.sort(key=lambda item: item.get_closest_marker("start_first") is None)
 

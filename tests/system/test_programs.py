@@ -18,7 +18,7 @@ def test_kage_command_is_the_target_of_a_relative_link(tmp_path, monkeypatch):
     assert kage_command() == [str(installed.resolve())]
 
 
-@pytest.mark.parametrize("program", ["/removed/kage", __file__])
+@pytest.mark.parametrize("program", ["/removed/kage", __file__], ids=["missing", "another"])
 def test_kage_command_runs_the_module_if_the_program_is_missing_or_another_one(program, monkeypatch):
     monkeypatch.setattr(sys, "argv", [program])
     assert kage_command() == list(KAGE_COMMAND)

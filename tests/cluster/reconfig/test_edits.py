@@ -1,11 +1,10 @@
 """Tests typical manual edits of a running cluster's configuration file, each followed by agent restarts.
 
 Clients must be served throughout, and no resource of the service may start or stop, because an invalid edit
-is rejected first. `KAGE_EDITS=all` combines every edit with every restart order. By default, the edits that
-one agent can validate without its peer are omitted; tests/reconfig/test_edits.py covers them.
+is rejected first. The soak combines every edit with every restart order. The edits that one agent can
+validate without its peer are long tests, because tests/reconfig/test_edits.py covers them in CI.
 """
 
-import os
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import cycle
@@ -29,7 +28,7 @@ from tests.support.edits import (
 )
 from tests.support.logs import LOGS
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.cluster]
+pytestmark = pytest.mark.cluster
 
 ONE, OTHER = NODES
 NEVER_STOPS = "saving the file never stops a resource"
@@ -242,14 +241,16 @@ def service(services: list[Service], kept: ClusterCache, request: pytest.Fixture
 
 
 def _with_restart_orders(*names: str) -> list[object]:
-    """Return test parameters that pair each edit with one restart order, or with all if KAGE_EDITS=all."""
-    every, ways = os.environ.get("KAGE_EDITS") == "all", cycle(RESTARTS)
-    return [
-        pytest.param(name, way, id=f"{name}; {', '.join('+'.join(group) for group in way)}")
-        for name in names
-        if every or name not in LOCALLY_VALIDATED
-        for way in (RESTARTS if every else (next(ways),))
-    ]
+    """Return test parameters that pair each edit with one restart order, and with the others in the soak."""
+    usual_ways, long_ways = cycle(RESTARTS), cycle(RESTARTS)
+    parameters = []
+    for name in names:
+        is_long = name in LOCALLY_VALIDATED
+        marks = {next(long_ways): pytest.mark.long} if is_long else {next(usual_ways): ()}
+        for way in RESTARTS:
+            label = f"{name}; {', '.join('+'.join(group) for group in way)}"
+            parameters.append(pytest.param(name, way, id=label, marks=marks.get(way, pytest.mark.soak)))
+    return parameters
 
 
 @pytest.mark.parametrize(("name", "restarts"), _with_restart_orders(*MISTAKES))

@@ -19,7 +19,7 @@ from tests.machines.machine import CommandFailedError
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.start_first, pytest.mark.cluster]
 
-CHANGES = int(os.environ.get("KAGE_CHANGES", "2"))
+CHANGES = int(os.environ.get("KAGE_CHANGES", "10"))
 STANDBY = "db-02"
 # Gives a killed owner's agent enough time to restart before its guardian fences the node.
 VERY_LONG_DEAD_AFTER = {"cluster.dead_after": "30s"}

@@ -1,10 +1,9 @@
 """Tests real Debian servers under real agents: recovery, switchover under load, and invalid configuration.
 
-`KAGE_SERVERS=all` tests every server in `servers.py`. By default, Redis represents all servers and PostgreSQL
+The gate tests every server in `servers.py`. In CI, Redis represents all servers and PostgreSQL
 represents the databases.
 """
 
-import os
 from collections.abc import Iterator
 from contextlib import suppress
 
@@ -18,12 +17,11 @@ from tests.machines.lab import HIERARCHY, NODES, VIRTUAL_ADDRESS
 from tests.support.capabilities import ROOT, require
 from tests.support.logs import LOGS
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.cluster]
+pytestmark = pytest.mark.cluster
 
 SERVER_TIMEOUT_S = 60.0
-ALL = os.environ.get("KAGE_SERVERS") == "all"
-SELECTED_SERVERS = list(SERVERS) if ALL else ["redis"]
-DATABASES = ["postgresql", "mariadb"] if ALL else ["postgresql"]
+SELECTED_SERVERS = [pytest.param(name, marks=() if name == "redis" else pytest.mark.long) for name in SERVERS]
+DATABASES = ["postgresql", pytest.param("mariadb", marks=pytest.mark.long)]
 CLIENTS = 16  # More than either database's connection limit.
 CLIENT_LOOP = (
     'while :; do if sh -c "$1" >/dev/null 2>&1; then echo served; else echo not; sleep 0.05; fi; done'

@@ -19,7 +19,7 @@ from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
 from recovery_kits.haproxy.members import PoolStats, parse_stats
 from tests.support.ports import free_port
 
-# Set by `make test-long`, which sends the full number of requests.
+# Set by `make soak ONLY=repetitions`, which sends the full number of requests.
 FULL_RUN = os.environ.get("KAGE_BALANCER") == "all"
 
 
