@@ -3,6 +3,7 @@
 import os
 import re
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory, mkdtemp
@@ -20,6 +21,7 @@ from tests.support.capabilities import CLONE, needs, program
 
 pytestmark = [pytest.mark.long, NEEDS_SANDBOX, needs(CLONE, program("curl"))]
 TUTORIAL = (ROOT / "docs/tutorials/own-file.md").read_text()
+PYTHON_HOME = Path(sys.base_prefix)
 
 
 def blocks(language: str) -> list[str]:
@@ -42,7 +44,7 @@ def home() -> Iterator[Path]:
         locks = "".join((ROOT / f"requirements/{lock}.lock").read_text() for lock in ("runtime", "aws"))
         (home / "pins").write_text("\n".join(re.findall(r"^[\w.-]+==[^ ;]+", locks, re.MULTILINE)))
         script = re.sub(r"sudo .*", "", ci_step("Install Kagemusha")).replace("~", name)
-        path = f"/usr/bin:{os.environ['PATH']}"  # The job uses the distribution's Python.
+        path = f"{PYTHON_HOME}/bin:{os.environ['PATH']}"  # This stands in for actions/setup-python.
         environment = {**os.environ, "PATH": path, "PIP_CONSTRAINT": str(home / "pins")}
         subprocess.run(["sh", "-ec", script], cwd=home, env=environment, timeout=TIMEOUT_S, check=True)
         yield home
@@ -61,7 +63,10 @@ class Workstation:
 
     def run(self, script: str, exit_code: int = 0) -> str:
         reset_guard.require_safe_settings(["the demo's power switch"], None)
-        setup = f'{ALLOW_PROC}mount --bind {self._opt} /opt\nexec "$@"'
+        setup = ALLOW_PROC
+        if PYTHON_HOME.is_relative_to("/opt"):  # It must stay visible, as on GitHub's runners.
+            setup += f"mount --bind --mkdir {PYTHON_HOME} {self._opt / PYTHON_HOME.relative_to('/opt')}\n"
+        setup += f'mount --rbind {self._opt} /opt\nexec "$@"'
         user = ("setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups")
         shell = ("sh", "-ec", f'sudo() {{ "$@"; }}\n{script}')
         result = subprocess.run(

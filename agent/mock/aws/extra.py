@@ -7,8 +7,9 @@ from agent.mock.errors import MockError
 MOTO_VERSION = "5.2.7"  # `server` patches moto's internals, so pyproject.toml pins this version.
 REMEDY = (
     "in the source directory, run `pip install '.[mock]'`. The .deb and the RPM do not include moto, so "
-    "install the release's wheel beside them: `python3 -m venv ~/kage-mock && ~/kage-mock/bin/pip install "
-    '"$(ls kagemusha-*.whl)[mock]"`, and run ~/kage-mock/bin/kage'
+    "install the release's wheel beside them: `python3.15 -m venv ~/kage-mock && ~/kage-mock/bin/pip install "
+    '"$(ls kagemusha-*.whl)[mock]"`, and run ~/kage-mock/bin/kage. '
+    "If Python 3.15 is missing, `uv python install 3.15` provides it"
 )
 
 
