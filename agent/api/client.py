@@ -6,12 +6,12 @@ A command that the agent declines raises nothing: it returns an `AnswerReport` w
 """
 
 import copy
-import http.client
+import re
 import socket
 from collections.abc import Collection, Mapping
 from contextlib import suppress
+from io import BufferedReader
 from pathlib import Path
-from typing import TYPE_CHECKING
 from urllib.parse import quote, urlencode
 
 import msgspec
@@ -48,7 +48,8 @@ from agent.api.reports.mirrors import MirrorReport
 from agent.api.reports.operation_record import OperationRecord
 from agent.api.reports.pools import PoolShown
 from agent.api.requests import files as config_files
-from agent.api.requests import hosts
+from agent.api.requests import follow, hosts
+from agent.api.requests.follow import Preview, PreviewRequest
 from agent.api.transport.caller import caller_headers
 from agent.decoding import decode_json
 from agent.plan.pools.start_order import Together
@@ -56,29 +57,16 @@ from agent.system.files.instance_lock import is_restarting
 from agent.system.processes import procfs
 from agent.system.withholding import Withheld, find_withheld
 
-if TYPE_CHECKING:
-    from agent.api.requests.follow import Preview, PreviewRequest
-
-
 TIMEOUT_S = 15.0  # Longer than the server's request timeout, so that the server's error arrives first.
 TARGET_CHECK_S = 60.0  # the additional time for a request that checks a node's access to AWS
 LARGEST_ANSWER_BYTES = 16 * 1024 * 1024
+_MAX_LINE_BYTES = 65_536
+_MAX_HEADERS = 100
 
 
 class _ErrorBody(msgspec.Struct):
     error: str
     hint: str = ""
-
-
-class _UnixConnection(http.client.HTTPConnection):
-    def __init__(self, path: Path, timeout_s: float) -> None:
-        super().__init__("localhost", timeout=timeout_s)
-        self._path = path
-
-    def connect(self) -> None:
-        self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        self.sock.settimeout(self.timeout)
-        self.sock.connect(str(self._path))
 
 
 class AgentClient:
@@ -229,12 +217,10 @@ class AgentClient:
     def preview_files(self, node: str, request: PreviewRequest) -> Preview:
         """Have `node` describe or judge settings."""
         # That module imports asyncio, which would slow down the start of every command.
-        from agent.api.requests import follow as following  # noqa: PLC0415
-
         client = copy.copy(self)
-        client._timeout_s += following.TIMEOUT_S  # noqa: SLF001
+        client._timeout_s += follow.TIMEOUT_S  # noqa: SLF001
         body = msgspec.json.encode({"node": node, "request": request})
-        return client._post_command("/v1/files/preview", body, following.Preview)  # noqa: SLF001
+        return client._post_command("/v1/files/preview", body, Preview)  # noqa: SLF001
 
     def explain(self, name: str) -> list[ExplanationView]:
         """Return each node's reason for running or not running a hierarchy.
@@ -545,22 +531,42 @@ class AgentClient:
         return self._decode(data, report_type)
 
     def _exchange(self, method: str, target: str, body: bytes | None) -> tuple[int, bytes]:
-        connection = _UnixConnection(self._path, self._timeout_s)
+        """Send one request, and return the status and the body of the response.
+
+        HTTP/1.0 has no chunks, so this needs no `http.client`, whose import is a sixth of a short command.
+        """
+        headers = {"Host": "localhost", "Content-Length": str(len(body or b"")), **caller_headers()}
+        lines = [f"{method} {target} HTTP/1.0", *(f"{name}: {value}" for name, value in headers.items())]
+        if not all(line.isascii() and line.isprintable() for line in lines):
+            raise ApiError("the request has a character that HTTP does not allow", "check KAGE_RIGHT")
         try:
-            # The server may reject a request before reading all of it. Its response then gives the reason.
-            with suppress(BrokenPipeError):
-                connection.request(method, target, body, {"Connection": "close", **caller_headers()})
-            response = connection.getresponse()
-            data = response.read(LARGEST_ANSWER_BYTES + 1)
-        except (OSError, http.client.HTTPException) as exc:
+            with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as response:
+                connection.settimeout(self._timeout_s)
+                connection.connect(str(self._path))
+                # The server may reject a request before reading all of it. Its response gives the reason.
+                with suppress(BrokenPipeError):
+                    connection.sendall("\r\n".join((*lines, "", "")).encode() + (body or b""))
+                status, data = self._read_response(response)
+        except OSError as exc:
             raise self._connection_error(exc) from exc
-        finally:
-            connection.close()
         if len(data) > LARGEST_ANSWER_BYTES:
             raise self._protocol_error(f"the response is larger than {LARGEST_ANSWER_BYTES} bytes")
-        return response.status, data
+        return status, data
 
-    def _connection_error(self, exc: Exception) -> Unreachable:
+    def _read_response(self, response: BufferedReader) -> tuple[int, bytes]:
+        if not (line := response.readline(_MAX_LINE_BYTES)):
+            raise ConnectionResetError
+        if not (status := re.match(rb"HTTP/1\.[01] (\d{3})\b", line)):
+            raise self._protocol_error(line.decode("latin-1"))
+        size = LARGEST_ANSWER_BYTES + 1
+        for _ in range(_MAX_HEADERS):
+            if not (line := response.readline(_MAX_LINE_BYTES).strip()):
+                return int(status[1]), response.read(size)
+            if length := re.fullmatch(rb"(?i)content-length:\s*(\d{1,18})", line):
+                size = min(size, int(length[1]))
+        raise self._protocol_error(f"the response has more than {_MAX_HEADERS} headers")
+
+    def _connection_error(self, exc: OSError) -> Unreachable:
         match exc:
             case FileNotFoundError() | ConnectionRefusedError() if _is_locked(self._path.parent):
                 return Unreachable(
@@ -592,12 +598,10 @@ class AgentClient:
                     f"the agent at {self._path} closed the connection",
                     "the agent may be restarting; check with `systemctl status kagemusha`",
                 )
-            case OSError():
+            case _:
                 return Unreachable(
                     f"cannot connect to {self._path}: {exc.strerror or exc}", "check the --socket option"
                 )
-            case _:
-                return self._protocol_error(str(exc) or type(exc).__name__)
 
     def _response_error(self, status: int, data: bytes) -> ApiError:
         if status == 503:

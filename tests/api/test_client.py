@@ -235,3 +235,14 @@ def test_starting_agent_is_distinguished_from_missing_agent(tmp_path: Path) -> N
         client.status()
     with pytest.raises(Unreachable, match="no agent is listening on"):
         client.status()
+
+
+def test_response_without_length_is_read_to_its_end(socket_path: Path) -> None:
+    with canned_server(socket_path, b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n[]"):
+        assert AgentClient(socket_path).events(1) == []
+
+
+def test_token_with_line_break_is_not_sent(socket_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KAGE_RIGHT", "token\r\nFrom: another")
+    with pytest.raises(ApiError, match="HTTP does not allow"):
+        AgentClient(socket_path).status()
