@@ -74,7 +74,7 @@ ALLOWED = {
         "agent.aws",
         *(
             f"agent.system.{name}"
-            for name in ("address_coverage", "addresses", "blocking", "devices", "manual", "ticks")
+            for name in ("address_coverage", "addresses", "blocking", "devices", "imports", "manual", "ticks")
         ),
         *(f"agent.system.{name}" for name in ("package_hints", "quotations", "syscalls", "text", "threads")),
         *(f"agent.system.files.{name}" for name in ("atomic_file", "file_labels", "pem", "user_paths")),
@@ -376,6 +376,7 @@ def test_impure_import_in_core_is_detected(tree: Path, source: str) -> None:
         ("agent/comm/__init__.py", "from agent import runtime"),
         ("agent/comm/__init__.py", "from ..runtime import x"),
         ("agent/runtime/__init__.py", "import agent.cli"),
+        ("agent/terminal/__init__.py", "lazy from agent.cli import main"),
         ("recovery_kits/ip.py", "from agent.runtime import x"),
         ("agent/new/__init__.py", "import agent.core"),
         ("agent/fencing/__init__.py", "import agent.notify"),
@@ -479,6 +480,14 @@ def test_agent_starts_threads_and_processes_only_off_the_event_loop(
 def test_agent_process_never_imports_the_terminal(agent_files: set[str]) -> None:
     assert "agent/server/main.py" in agent_files
     assert [path for path in agent_files if path.startswith(("agent/terminal/", "agent/cli/"))] == []
+
+
+def test_only_commands_declare_lazy_imports(sources: dict[str, str]) -> None:
+    """A daemon would resolve such an import at the moment of a failure, or after an upgrade."""
+    lazy = re.compile(r"(?m)^\s*(lazy (import|from) |__lazy_modules__\b)")
+    found = [path for path, source in sources.items() if "lazy" in source and lazy.search(source)]
+    assert found
+    assert [path for path in found if not path.startswith(("agent/cli/", "agent/terminal/"))] == []
 
 
 def test_only_the_demo_imports_the_mock(imports_with_types: list[Import]) -> None:

@@ -1,5 +1,6 @@
 """Queries on a status report: find a hierarchy by its name or a resource tag, and test its state."""
 
+import difflib
 from collections.abc import Sequence
 
 from agent.api.errors import ApiError
@@ -54,8 +55,6 @@ def unknown_maintenance_target_message(status: StatusReport, name: str) -> str:
 
 def _suggestion(status: StatusReport, name: str, others: Sequence[str] = ()) -> str:
     """Return a clause that suggests a similar hierarchy, resource or name from `others`, or ""."""
-    import difflib  # noqa: PLC0415 (needed only on this error path)
-
     known = [hierarchy.name for hierarchy in status.hierarchies]
     known += [resource.tag for hierarchy in status.hierarchies for resource in hierarchy.resources]
     close = difflib.get_close_matches(name, [*known, *others], n=1)

@@ -1,11 +1,12 @@
 """Entry point of `kage`: parses the command line, runs a subcommand and maps errors to exit codes."""
 
+import atexit
 import gc
 import os
 import sys
 from argparse import ArgumentError, Namespace
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from importlib import import_module
 from io import TextIOWrapper
 from pathlib import Path
@@ -13,8 +14,11 @@ from pathlib import Path
 from agent.api.errors import ApiError, Unreachable
 from agent.cli.common.requirements import unmet_requirement
 from agent.cli.parser import parse_arguments
+from agent.system.imports import defer_imports
 from agent.system.systemd.environment_file import read_variables, select_variables
 from agent.terminal import exits
+lazy from agent.guided.recording import record_malformed
+lazy from agent.terminal.output import print_error
 
 # The handlers that can make the agent unmount a filesystem, which terminates every process that is in it.
 _STOPPING_HANDLERS = (
@@ -25,6 +29,14 @@ _STOPPING_HANDLERS = (
     "operate.tasks:",
     "procedures.protect:",
     "procedures.unprotect:",
+)
+# The handlers that only print something.
+_QUERY_HANDLERS = (
+    *("show.events:", "show.is_active:", "show.logs:", "show.metrics:", "show.report:", "show.status:"),
+    *("show.timeline:", "operate.balancers:show", "operate.drill:show", "operate.mirror:show"),
+    *("operate.plan:show", "operate.pools:show", "operate.tasks:show", "setup.config:diff"),
+    *("setup.config:history", "setup.config:path", "setup.config:show", "tools.completion:", "tools.help:"),
+    *("tools.iam_policy:", "tools.kit:", "tools.offline:show"),
 )
 
 
@@ -46,10 +58,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         return _report_undecodable(text, "set the terminal's encoding to UTF-8, and repeat the command")
     try:
         _adopt_agent_environment(options.run)
-        # A caller that passes `argv` owns the process, and with it the garbage collector.
-        is_query_process = argv is None and options.run.startswith("show.")
-        with _exempt_from_collection() if is_query_process else nullcontext():
-            handler = _load_handler(options.run)
+        _speed_up_short_query(options, owns_process=argv is None)
+        handler = _load_handler(options.run)
         _leave_working_directory(options, owns_process=argv is None)
         code = handler(options)
         sys.stdout.flush()
@@ -80,24 +90,26 @@ def _parse(arguments: Sequence[str]) -> Namespace:
         return parse_arguments(arguments)
     except SystemExit as exit_:
         if isinstance(exit_.__context__, ArgumentError):
-            from agent.guided.recording import record_malformed  # noqa: PLC0415 (rarely needed)
-
             record_malformed(exit_.__context__.argument_name or "", exit_.__context__.message)
         raise
 
 
-@contextmanager
-def _exempt_from_collection() -> Iterator[None]:
-    """Keep the garbage collector away from all objects that exist at the end of the block.
+def _is_short_query(options: Namespace) -> bool:
+    """Return whether the command only reads, and exits without waiting for anything.
 
-    Modules live as long as the process, and scanning them would take a fifth of a short query's time.
+    Any other command could outlast an upgrade, or import while it accesses files with a user's rights.
     """
-    gc.disable()
-    try:
-        yield
-    finally:
-        gc.freeze()
-        gc.enable()
+    if options.run == "setup.check:check":
+        return bool(options.offline)
+    return options.run.startswith(_QUERY_HANDLERS) and not any(map(vars(options).get, ("watch", "follow")))
+
+
+def _speed_up_short_query(options: Namespace, *, owns_process: bool) -> None:
+    """Let a short query import only what it uses, and collect no garbage, which takes a fifth of its time."""
+    if owns_process and _is_short_query(options):
+        defer_imports()
+        gc.disable()
+        atexit.register(gc.freeze)  # The interpreter collects at its exit even if the collector is disabled.
 
 
 def _adopt_agent_environment(handler: str) -> None:
@@ -138,8 +150,6 @@ def _report_undecodable(text: str, hint: str) -> int:
 
 
 def _report_error(text: str, hint: str, code: int) -> int:
-    from agent.terminal.output import print_error  # noqa: PLC0415 (a lazy import keeps startup fast)
-
     print_error(text, hint)
     return code
 

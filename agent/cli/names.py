@@ -7,11 +7,8 @@ a short timeout. It therefore imports as little as possible. If the agent does n
 import json
 import socket
 import sys
-
-TYPE_CHECKING = False  # Importing `typing` would take longer than querying the agent.
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-    from typing import Any
+lazy from collections.abc import Callable, Iterable
+lazy from typing import Any
 
 MAX_RESPONSE_BYTES = 1 << 24
 

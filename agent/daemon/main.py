@@ -7,7 +7,6 @@ import logging
 import signal
 import socket
 import sys
-import traceback
 from collections.abc import Awaitable, Callable
 from functools import partial
 from importlib import import_module
@@ -43,6 +42,7 @@ from agent.storage.state import StoreError
 from agent.system import log
 from agent.system.blocking import DiskRunner
 from agent.system.files.instance_lock import DirectoryInUseError, lock_directories, mark_restarting
+from agent.system.imports import complete_imports
 from agent.system.processes.memory import tune_malloc
 from agent.system.processes.realtime import enable_realtime
 from agent.system.systemd import sd_notify
@@ -79,6 +79,7 @@ def run(
 
     The code is 0 after a clean shutdown, 1 after a failure, and 2 if the agent cannot start.
     """
+    complete_imports()
     log.configure()
     tune_malloc()
     try:
@@ -272,8 +273,6 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path, staging: S
     Importing the web server takes a third of the startup time, and heartbeats must not wait for it.
     """
     await agent.running.wait()
-    # Python 3.15 imports a part of `traceback` at its first use, when no file may open any more.
-    await asyncio.to_thread(traceback.format_exception, RuntimeError())
     # A stopping agent waits for the import in progress, so the import is divided into parts.
     for module in ("agent.server.views.facade", "agent.server.main", "agent.health.incidents.reporter"):
         await _import_in_thread(module)

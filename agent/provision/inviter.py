@@ -47,6 +47,7 @@ from agent.provision.node_paths import NodePaths
 from agent.system.addresses import is_local
 from agent.system.files.atomic_file import replace_file
 from agent.system.files.instance_lock import DirectoryInUseError, lock_directories
+from agent.system.imports import complete_imports
 from agent.system.processes.programs import PYTHON_MODULE
 from agent.terminal.config_file import AGENT_TIMEOUT_S, load_file
 from recovery_kits.registry import kits
@@ -243,6 +244,7 @@ def _has_offer_file() -> bool:
 
 def main() -> None:
     """Offer the invitation in the file on standard input, and delete that file afterwards."""
+    complete_imports()
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
     offer = decode_json(sys.stdin.buffer.read(), type=Offer)
     try:

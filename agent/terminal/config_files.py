@@ -10,6 +10,7 @@ from agent.api.lookup import require_hierarchy
 from agent.api.reports import HierarchyView
 from agent.api.requests.files import Change, Difference, FileReport, FileRequest, FileState, copy_rank
 from agent.system.files import user_paths
+lazy from agent.readiness.comparison.scope import PORTS, TREE, Scope, is_host_wide, split_setting
 
 
 class StandbyFile(NamedTuple):
@@ -28,7 +29,6 @@ class StandbyFile(NamedTuple):
         A directory selects a surveyed file only if the hierarchy is known to use that file, because it may
         also hold the files of another service. A directory of the whole host, such as /etc, selects none.
         """
-        from agent.readiness.comparison.scope import is_host_wide  # noqa: PLC0415 (it takes 0.1 s to load)
 
         def selects(directory: Path) -> bool:
             return not self.is_surveyed or (self.difference.is_checked and not is_host_wide(directory))
@@ -99,8 +99,6 @@ def copy_to_standbys(client: AgentClient, name: str, paths: Sequence[Path | str]
 
 def describe_unmatched(entries: Iterable[Path | str], differing: Sequence[str] = ()) -> Iterator[str]:
     """Yield a warning for each entry of `--accept` that neither exists here nor covers a differing path."""
-    from agent.readiness.comparison.scope import PORTS, TREE, Scope, split_setting  # noqa: PLC0415 (slow to load)
-
     for entry in map(str, entries):
         path, setting = split_setting(entry.removesuffix(f"/{TREE}"))
         if path.rstrip("0123456789").removesuffix("/") == PORTS:

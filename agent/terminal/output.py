@@ -8,15 +8,15 @@ from contextlib import suppress
 from functools import cache
 from io import BufferedReader, TextIOWrapper
 from pathlib import Path
-from typing import TYPE_CHECKING, TextIO
+from typing import TextIO
 
 import msgspec
 
 from agent.system.text import PROGRESS_VARIABLE, escape_json, one_line, sanitize
 from agent.terminal import exits
-
-if TYPE_CHECKING:
-    from agent.api.reports import AnswerReport
+lazy from agent.api.reports import AnswerReport
+lazy from agent.api.reports.run_record import PHRASE_SUFFIX
+lazy from agent.terminal.sentences import to_line
 
 SPINNER = "|/-\\"
 
@@ -32,8 +32,6 @@ def print_json(report: object) -> None:
     try:
         text = msgspec.json.format(msgspec.json.encode(report, enc_hook=_encode_sentence), indent=2).decode()
     except UnicodeEncodeError:  # A file name is not UTF-8. Its bytes appear as escaped surrogates.
-        import json  # noqa: PLC0415 (rarely needed)
-
         text = json.dumps(msgspec.to_builtins(report, enc_hook=_encode_sentence), indent=2)
     sys.stdout.write(escape_json(text) + "\n")
 
@@ -139,9 +137,6 @@ class ProgressLine:
 def _publish_progress(text: str) -> None:
     if path := os.environ.get(PROGRESS_VARIABLE):
         # Only a command that the console has started needs the message catalogues here.
-        from agent.api.reports.run_record import PHRASE_SUFFIX  # noqa: PLC0415
-        from agent.terminal.sentences import to_line  # noqa: PLC0415
-
         with suppress(OSError):  # The command must not fail for lack of a progress report.
             Path(path + PHRASE_SUFFIX).write_bytes(msgspec.json.encode(to_line(text)))
             Path(path).write_bytes(one_line(text).encode(errors="replace"))

@@ -10,13 +10,15 @@ import shutil
 import sys
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TextIO
+from typing import TextIO
+
+lazy from rich.console import Console, Group, RenderableType
+lazy from rich.padding import Padding
+lazy from rich.table import Table
+lazy from rich.text import Text
 
 from agent.system.text import one_line
 from agent.terminal.output import supports_escape_sequences
-
-if TYPE_CHECKING:
-    from rich.console import Console, RenderableType
 
 
 @dataclass(frozen=True)
@@ -85,8 +87,6 @@ class Screen:
 
     def console(self) -> Console:
         """Create a Rich console that writes to this screen's stream."""
-        from rich.console import Console  # noqa: PLC0415 (takes 30 ms; only terminals need it)
-
         return Console(
             file=self._out,
             width=self._width,  # With None, Rich follows the terminal's width, even after a resize.
@@ -110,16 +110,10 @@ def render_plain(page: Page) -> str:
 
 def to_renderable(page: Page) -> RenderableType:
     """Convert a page to a Rich renderable."""
-    from rich.console import Group  # noqa: PLC0415
-    from rich.padding import Padding  # noqa: PLC0415
-
     return Group(*(Padding(_part_to_renderable(part), (0, 0, 0, part.indent)) for part in page))
 
 
 def _part_to_renderable(part: Grid | Row) -> RenderableType:
-    from rich.table import Table  # noqa: PLC0415
-    from rich.text import Text  # noqa: PLC0415
-
     if isinstance(part, Row):
         return Text.assemble(*((cell.text, cell.style) for cell in part.cells))
     table = Table.grid(padding=(0, 2, 0, 0))

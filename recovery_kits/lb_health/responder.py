@@ -2,7 +2,7 @@
 
 Usage: `python -I -S responder.py OWNER CONFIG`, where OWNER identifies the resource and CONFIG is JSON. The
 command exits with 0 once the port is open, and the server continues as a daemon in its own session. It
-imports only the standard library, so an upgrade of the agent does not affect it.
+needs no third-party packages and imports everything at its start, so an upgrade does not affect it.
 
 Invariants:
 - A client may use at most `REQUEST_TIMEOUT_S` seconds and `MAX_REQUEST_BYTES` bytes for its request.
@@ -21,6 +21,11 @@ import socket
 import sys
 from dataclasses import asdict, dataclass
 from pathlib import Path
+
+if __name__ == "__main__":
+    sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
+
+from agent.system.imports import complete_imports
 
 MAX_CONNECTIONS = 64  # A load balancer needs one or two connections for each of its Availability Zones.
 REQUEST_TIMEOUT_S = 3.0
@@ -143,6 +148,7 @@ def main(_owner: str, text: str) -> None:
     devnull = os.open(os.devnull, os.O_RDWR)
     for descriptor in (0, 1, 2):
         os.dup2(devnull, descriptor)
+    complete_imports()
     asyncio.run(serve(config, listener))
 
 

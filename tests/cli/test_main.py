@@ -206,7 +206,7 @@ def test_replay_of_invalid_or_missing_journal_exits_1(
 def test_replay_prints_the_decisions(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("agent.storage.replay.replay", lambda _path: iter(["one", "two"]))
+    monkeypatch.setattr("agent.cli.tools.offline.replay", lambda _path: iter(["one", "two"]))
     assert main(["replay", "/journal"]) == 0
     assert capsys.readouterr().out == "one\ntwo\n"
     assert main(["replay", "/journal", "--json"]) == 0

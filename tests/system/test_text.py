@@ -39,7 +39,7 @@ def test_replay_neutralizes_control_characters_in_text_and_json(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     said = f"  100     alarm: fs-dir1: {ESCAPES}\n  200     warning: forged"
-    monkeypatch.setattr("agent.storage.replay.replay", lambda _path: iter([said]))
+    monkeypatch.setattr("agent.cli.tools.offline.replay", lambda _path: iter([said]))
     assert main(["replay", "/journal"]) == 0
     out = capsys.readouterr().out
     assert is_printable(out)

@@ -19,6 +19,9 @@ from agent.system.text import shell_word
 from agent.terminal import exits
 from agent.terminal.config_files import StandbyFile, describe_unmatched, find_differences, with_link_targets
 from agent.terminal.output import confirm_by_typing, print_error, print_json, print_line
+lazy from agent.cli.setup.config import apply_config_text, read_change_options
+lazy from agent.config.load import digest_of
+lazy from agent.config.toml.editor import ConfigEditError, TomlEditor
 
 
 def run_ready(options: Namespace) -> int:
@@ -232,10 +235,6 @@ def _choose(
 
 def _accept(options: Namespace, client: AgentClient, hierarchy: HierarchyView) -> int:
     # These modules take 0.1 s to load.
-    from agent.cli.setup.config import apply_config_text, read_change_options  # noqa: PLC0415
-    from agent.config.load import digest_of  # noqa: PLC0415
-    from agent.config.toml.editor import ConfigEditError, TomlEditor  # noqa: PLC0415
-
     before, name = client.config().text, hierarchy.name
     try:
         editor = TomlEditor(before)

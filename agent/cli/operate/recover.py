@@ -11,14 +11,13 @@ from agent.cli.operate.service import refuse
 from agent.guided.options import NodeOptions
 from agent.terminal import exits
 from agent.terminal.output import print_json, print_line
+lazy from agent.protect.data.abandonment import abandon
 
 
 def recover(options: Namespace) -> int:
     """Run `kage recover`: retry a failed resource, or abandon the operation on its hierarchy."""
     if not options.abandon:
         return service.recover(options)
-    from agent.protect.data.abandonment import abandon  # noqa: PLC0415 (slow to load)
-
     status = AgentClient(options.socket).status()
     name = options.name
     if all(record.hierarchy != name for record in status.operations):  # Its hierarchy may be deleted.

@@ -14,6 +14,7 @@ from collections.abc import Iterable, Sequence
 from functools import cache
 from pathlib import Path
 from typing import NoReturn
+lazy import difflib
 
 from agent import version
 from agent.cli.parser import (
@@ -33,6 +34,7 @@ from agent.cli.parser.builder import EXIT_CODES_HELP, CommandGroup
 from agent.cli.parser.values import Default
 from agent.system.paths import CONFIG, KEY_FILE, SOCKET, STATE_DIR
 from agent.terminal import exits
+lazy from agent.cli.parser.overview import format_overview
 
 __all__ = [
     "CONFIG",
@@ -50,6 +52,8 @@ COMMAND_MODULES = (show, plan, operate, mirrors, guided, protect, unprotect, set
 # argparse searches the disk for translations of the same three texts for every subcommand. Caching the
 # lookups halves the time needed to build the parser.
 vars(argparse)["_"] = cache(gettext.gettext)
+
+_VALIDATION_FORMATTER = argparse.HelpFormatter("kage", width=80)
 
 _SUGGESTIONS = {  # The commonly guessed names of each subcommand or action.
     "roll": ("restart",),
@@ -80,6 +84,10 @@ class _ShowVersion(argparse.Action):
 class _Parser(ArgumentParser):
     """An argument parser that suggests corrections for mistyped subcommands. Its subparsers inherit this."""
 
+    def _get_validation_formatter(self) -> argparse.HelpFormatter:
+        """Return a formatter of fixed width, because the terminal's would cost the import of `shutil`."""
+        return _VALIDATION_FORMATTER
+
     def _check_value(self, action: argparse.Action, value: str) -> None:
         """Reject an unknown subcommand or action with the closest match, instead of listing all choices."""
         choices = action.choices
@@ -94,16 +102,12 @@ class _MainParser(_Parser):
 
     def format_help(self, formatter: argparse.HelpFormatter | None = None) -> str:
         """Return the usage, the overview of the subcommands, the global options and the exit codes."""
-        from agent.cli.parser.overview import format_overview  # noqa: PLC0415 (needed only for the help)
-
         usage, _, options = super().format_help(formatter).partition("\n\n")
         return f"{usage}\n\n{format_overview(self)}\n\n{options}"
 
 
 def suggest(name: str, choices: Iterable[str]) -> str:
     """Return a clause that suggests the choice which the unknown `name` probably means, or ""."""
-    import difflib  # noqa: PLC0415 (needed only to report an error)
-
     known, name = list(choices), name.lower()
     matches = [choice for choice in known if name in _SUGGESTIONS.get(choice, ())]
     matches = matches or difflib.get_close_matches(name, known, n=1)
@@ -154,7 +158,7 @@ def _global_options_parser(config: object, socket: object, json: object) -> Argu
 
     The global options are accepted both before and after the name of the subcommand.
     """
-    parser = ArgumentParser(add_help=False)
+    parser = _Parser(add_help=False)
     parser.add_argument(
         "--config",
         type=Path,

@@ -1,16 +1,13 @@
 """Helpers that define the subcommands of `kage` and their shared options."""
 
 import os
-from argparse import Action, ArgumentParser, Namespace
+from argparse import Action, ArgumentParser, Namespace, _SubParsersAction
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from agent.api.requests.overrides import DETACH_DATA, USE_OUTDATED_MIRROR
 from agent.cli.parser.values import duration_ms
 from agent.system.paths import STATE_DIR
-
-if TYPE_CHECKING:
-    from argparse import _SubParsersAction
 
 CONSOLE_SOCKET = Path("/run/kagemusha-console/agent.sock")
 EXIT_CODES_HELP = (

@@ -1,19 +1,34 @@
 """The argparse `type` functions, which apply the parsers of `agent.config.toml.typed` to arguments."""
 
-# ruff: noqa: PLC0415 (modules that only some subcommands need are imported lazily to keep startup fast)
-
 import os
 import re
 from argparse import ArgumentTypeError
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy from ipaddress import IPv4Address, IPv6Address
 
-if TYPE_CHECKING:
-    from ipaddress import IPv4Address, IPv6Address
-
-    from agent.cli.ui.times import Moment
-    from agent.config.toml.host_port import HostPort
+lazy from agent.cli.ui.times import Moment, parse_moment
+lazy from agent.config.toml.exports import parse_export_option
+lazy from agent.config.toml.host_port import HostPort
+lazy from agent.config.toml.spelling import fold, trim
+lazy from agent.config.toml.typed import (
+    normalize_path,
+    normalize_url,
+    parse_address,
+    parse_backup_interval,
+    parse_copy_region,
+    parse_duration_ms,
+    parse_endpoint,
+    parse_identifier,
+    parse_integer,
+    parse_name,
+    parse_port,
+    parse_rate,
+    parse_recipient,
+    parse_region,
+    parse_virtual_address,
+    parse_vpc,
+)
 
 
 class Default(int):
@@ -25,8 +40,6 @@ class Default(int):
 
 def moment(text: str) -> Moment:
     """Parse a point in time, given as an age such as `2h`, a time of day, a date, or a date and time."""
-    from agent.cli.ui.times import parse_moment
-
     return parse_moment(text)
 
 
@@ -40,15 +53,11 @@ def _convert[T](parse: Callable[..., T], text: str, *arguments: object) -> T:
 
 def folded(text: str) -> str:
     """Remove the spaces around an ID or a name that is validated later, and convert it to ASCII."""
-    from agent.config.toml.spelling import fold
-
     return fold(text)
 
 
 def identifier(text: str, pattern: str, noun: str, expected: str) -> str:
     """Parse an ID that must match `pattern`. `expected` describes such an ID."""
-    from agent.config.toml.typed import parse_identifier
-
     return _convert(parse_identifier, text, pattern, noun, expected)
 
 
@@ -59,15 +68,11 @@ def month(text: str) -> str:
 
 def count(text: str) -> int:
     """Parse a count from 1 to 1000, which is the most entries that one API request returns."""
-    from agent.config.toml.typed import parse_integer
-
     return _convert(parse_integer, text, 1, 1_000, "count")
 
 
 def initialization_rate(text: str) -> int:
     """Parse the rate in MiB/s at which EBS loads a volume from a snapshot."""
-    from agent.config.toml.typed import parse_integer
-
     return _convert(parse_integer, text, 100, 300, "rate in MiB/s")
 
 
@@ -78,15 +83,11 @@ def task_number(text: str) -> int:
 
 def _trim_path(text: str) -> str:
     """Remove pasted spaces from around a path, unless a file really has this name."""
-    from agent.config.toml.spelling import trim
-
     return text if os.path.lexists(text) else trim(text) or text
 
 
 def absolute_path(text: str) -> str:
     """Parse a path that means the same on every node."""
-    from agent.config.toml.typed import normalize_path
-
     return _convert(normalize_path, _trim_path(text))
 
 
@@ -103,22 +104,16 @@ def disks(text: str) -> str:
 
 def url(text: str) -> str:
     """Normalize the spelling of a URL that is validated later."""
-    from agent.config.toml.typed import normalize_url
-
     return _convert(normalize_url, text)
 
 
 def exports(text: str) -> list[tuple[Path, str]]:
     """Parse `DIRECTORY=NETWORK,NETWORK(OPTIONS)` into pairs of a directory and an NFS client."""
-    from agent.config.toml.exports import parse_export_option
-
     return [(Path(path), client) for path, client in _convert(parse_export_option, text)]
 
 
 def host_port(text: str) -> HostPort:
     """Parse a network address in the format HOST:PORT."""
-    from agent.config.toml.typed import parse_endpoint
-
     return _convert(parse_endpoint, text)
 
 
@@ -146,15 +141,11 @@ def path_address(text: str) -> tuple[str, str]:
 
 def address(text: str) -> IPv4Address | IPv6Address:
     """Parse the IP address of one host."""
-    from agent.config.toml.typed import parse_address
-
     return _convert(parse_address, text)
 
 
 def virtual_address(text: str) -> IPv4Address | IPv6Address:
     """Parse an IP address that can move between hosts."""
-    from agent.config.toml.typed import parse_virtual_address
-
     return _convert(parse_virtual_address, text)
 
 
@@ -170,22 +161,16 @@ def identifiers(text: str) -> list[str]:
 
 def cluster_name(text: str) -> str:
     """Validate the name of a cluster."""
-    from agent.config.toml.typed import parse_name
-
     return _convert(parse_name, text, "cluster name")
 
 
 def hierarchy_name(text: str) -> str:
     """Validate the name of a hierarchy, which also becomes part of a mount point and of a file name."""
-    from agent.config.toml.typed import parse_name
-
     return _convert(parse_name, text)
 
 
 def email_address(text: str) -> str:
     """Validate an email address."""
-    from agent.config.toml.typed import parse_recipient
-
     return _convert(parse_recipient, text)
 
 
@@ -210,8 +195,6 @@ def named_address(text: str) -> tuple[str, IPv4Address | IPv6Address]:
 
 def port(text: str) -> int:
     """Parse a TCP or UDP port number."""
-    from agent.config.toml.typed import parse_port
-
     return _convert(parse_port, text)
 
 
@@ -222,41 +205,29 @@ def account(text: str) -> str:
 
 def vpc(text: str) -> str:
     """Validate a VPC ID."""
-    from agent.config.toml.typed import parse_vpc
-
     return _convert(parse_vpc, text)
 
 
 def region(text: str) -> str:
     """Validate an AWS region name. Also accept `*`, the wildcard that IAM policies use for any region."""
-    from agent.config.toml.typed import parse_region
-
     return "*" if folded(text) == "*" else _convert(parse_region, text)
 
 
 def copy_region(text: str) -> str:
     """Validate the name of the region for the copies of backups. The subcommand compares it with its own."""
-    from agent.config.toml.typed import parse_copy_region
-
     return _convert(parse_copy_region, text, None)
 
 
 def duration_ms(text: str) -> int:
     """Parse a duration such as `5min` or `7d` into milliseconds."""
-    from agent.config.toml.typed import parse_duration_ms
-
     return _convert(parse_duration_ms, text)
 
 
 def backup_interval(text: str) -> int:
     """Parse the interval between backups into milliseconds."""
-    from agent.config.toml.typed import parse_backup_interval
-
     return _convert(parse_backup_interval, text)
 
 
 def rate(text: str) -> int:
     """Parse a data rate such as `50MB` into bytes per second."""
-    from agent.config.toml.typed import parse_rate
-
     return _convert(parse_rate, text)

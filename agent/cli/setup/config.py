@@ -27,6 +27,13 @@ from agent.terminal.output import ProgressLine, print_error, print_json, print_l
 from agent.terminal.waiting.config_changes import FOLLOW_HINT, POLL_INTERVAL_S, follow_change
 from agent.terminal.waiting.kills import KillReporter
 from agent.terminal.waiting.polling import Waiter, WaitOptions
+lazy from agent.cli.common.unmasking import unmask_rejection
+lazy from agent.config.edit import with_node_overrides, with_nodes
+lazy from agent.config.errors import ConfigError
+lazy from agent.config.load import digest_of, load
+lazy from agent.config.redaction import HIDDEN
+lazy from agent.config.toml.editor import ConfigEditError
+lazy from recovery_kits.registry import kits
 
 _HISTORY_HINT = "`kage config history` and `kage status` show which configuration is active"
 
@@ -108,8 +115,6 @@ def _finish(options: ChangeOptions, report: ChangeReport, hint: str, elapsed_s: 
 
 def apply(options: Namespace) -> int:
     """Run `kage config apply`: activate a file on every node, or report which node rejects it and why."""
-    from agent.config.load import digest_of  # noqa: PLC0415 (takes 0.1 s to load)
-
     file = options.file or options.config
     if (text := read_validated_text(file)) is None:
         return exits.USAGE
@@ -138,10 +143,6 @@ def read_validated_text(file: Path) -> str | None:
 
     Violations that a running cluster may have grandfathered are left for the agents to evaluate.
     """
-    from agent.config.errors import ConfigError  # noqa: PLC0415 (takes 0.1 s to load)
-    from agent.config.load import load  # noqa: PLC0415
-    from recovery_kits.registry import kits  # noqa: PLC0415
-
     try:
         return load(file, kits(), None).text
     except ConfigError as error:
@@ -244,12 +245,8 @@ def _submit_change(
 
 def _unmask(client: AgentClient, rejection: str, text: str, name: str) -> str:
     """Return the rejection of the configuration `text`, with the values that the agents have masked."""
-    from agent.config.redaction import HIDDEN  # noqa: PLC0415 (slow to load)
-
     if HIDDEN not in rejection:
         return rejection
-    from agent.cli.common.unmasking import unmask_rejection  # noqa: PLC0415 (slow to load)
-
     try:
         node = client.status().node
     except Unreachable, AgentTimeoutError:
@@ -319,10 +316,6 @@ def unextend(options: Namespace) -> int:
 
 
 def _change_nodes(options: Namespace, change: Callable[[list[str]], list[str]]) -> int:
-    from agent.config.edit import with_node_overrides, with_nodes  # noqa: PLC0415 (slow to load)
-    from agent.config.load import digest_of  # noqa: PLC0415
-    from agent.config.toml.editor import ConfigEditError  # noqa: PLC0415 (slow to load)
-
     client = AgentClient(options.socket)
     status = client.status()
     hierarchy = find_hierarchy(status, options.name)

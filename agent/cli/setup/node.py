@@ -11,6 +11,15 @@ from agent.cli.setup.config import apply_config_text, read_change_options
 from agent.health.quorum_loss import force_command
 from agent.terminal import exits
 from agent.terminal.output import print_error, print_line
+lazy from agent.config.edit import (
+    node_overrides,
+    with_node,
+    with_node_overrides,
+    with_replacement_host,
+    without_node,
+)
+lazy from agent.config.load import digest_of
+lazy from agent.config.toml.editor import ConfigEditError
 
 ConfigEdit = Callable[[str, str, Mapping[str, str]], str]
 HostAdvice = Callable[[str], str]  # Returns what a new host of a configuration needs, or "".
@@ -19,15 +28,11 @@ ErrorWithHint = tuple[str, str]  # An error message and a hint for fixing the er
 
 def replace(options: Namespace, advise: HostAdvice | None = None) -> int:
     """Run `kage node replace`: assign a node's name to a new host, updating the addresses that differ."""
-    from agent.config.edit import with_replacement_host  # noqa: PLC0415 (takes 0.1 s to load)
-
     return _change_membership(options, with_replacement_host, advise=advise)
 
 
 def add(options: Namespace, advise: HostAdvice | None = None) -> int:
     """Run `kage node add`: add a node to the configuration, with an address on each comm path."""
-    from agent.config.edit import with_node  # noqa: PLC0415
-
     return _change_membership(options, with_node, is_new=True, advise=advise)
 
 
@@ -37,8 +42,6 @@ def remove(options: Namespace) -> int:
 
 
 def _remove_from_config(text: str, node: str, _addresses: Mapping[str, str]) -> str:
-    from agent.config.edit import without_node  # noqa: PLC0415
-
     return without_node(text, node)
 
 
@@ -46,10 +49,6 @@ def _change_membership(
     options: Namespace, change: ConfigEdit, *, is_new: bool = False, advise: HostAdvice | None = None
 ) -> int:
     """Validate the arguments, edit the active configuration with `change`, and apply it on all nodes."""
-    from agent.config.edit import node_overrides, with_node_overrides  # noqa: PLC0415
-    from agent.config.load import digest_of  # noqa: PLC0415
-    from agent.config.toml.editor import ConfigEditError  # noqa: PLC0415
-
     client = AgentClient(options.socket)
     node, text, addresses = options.node, client.config().text, dict(getattr(options, "addresses", ()))
     paths = tomllib.loads(text)["comm_path"]

@@ -25,6 +25,18 @@ from agent.terminal import exits
 from agent.terminal.output import print_error, print_line, print_response
 from agent.terminal.waiting.config_changes import follow_change
 from agent.terminal.waiting.polling import Waiter, pending
+lazy from agent.config.edit import (
+    with_node_overrides,
+    with_pool_worker,
+    with_replacement_host,
+    with_worker,
+    without_node,
+    without_pool_worker,
+)
+lazy from agent.config.errors import ConfigError
+lazy from agent.config.load import digest_of, parse
+lazy from agent.config.toml.editor import ConfigEditError
+lazy from recovery_kits.registry import kits
 
 DRAIN_TIMEOUT_MS = 3_600_000  # Applies without --timeout. The pools' own limits normally end a drain earlier.
 
@@ -38,8 +50,6 @@ class _Step(NamedTuple):
 
 def add(options: Namespace, text: str) -> int:
     """Add a worker to the cluster, and then to the pools of `--pool`. Raise ConfigEditError on failure."""
-    from agent.config.edit import with_worker  # noqa: PLC0415 (takes 0.1 s to load)
-
     added = with_worker(text, options.node, dict(options.addresses))
     steps = [_Step(f"add {options.node} to the cluster", added), _pool_step(options, added)]
     return _print_next_step(options, _apply(options, text, steps))
@@ -47,8 +57,6 @@ def add(options: Namespace, text: str) -> int:
 
 def replace(options: Namespace, text: str) -> int:
     """Assign a worker's name to a new host. Raise ConfigEditError if the text cannot be edited."""
-    from agent.config.edit import with_replacement_host, without_pool_worker  # noqa: PLC0415
-
     node, values, addresses = options.node, tomllib.loads(text), dict(options.addresses)
     view = worker_view(node, values, AgentClient(options.socket).run_pools())
     steps, moved = [], text
@@ -75,8 +83,6 @@ def replace(options: Namespace, text: str) -> int:
 
 def remove(options: Namespace, text: str) -> int:
     """Drain a worker, and remove it from its pools and the cluster. Raise ConfigEditError on failure."""
-    from agent.config.edit import without_node, without_pool_worker  # noqa: PLC0415
-
     node = options.node
     pools = pools_of(node, tomllib.loads(text))
     for name, pool in pools.items():
@@ -102,9 +108,6 @@ def remove(options: Namespace, text: str) -> int:
 
 def _pool_step(options: Namespace, text: str) -> _Step:
     """Return the change that applies `--pool` and `--set` to `text`."""
-    from agent.config.edit import with_node_overrides, with_pool_worker  # noqa: PLC0415
-    from agent.config.toml.editor import ConfigEditError  # noqa: PLC0415
-
     managed = [name for name, pool in tomllib.loads(text).get("pool", {}).items() if "nodes" in pool]
     if unknown := [name for name in options.pools if name not in managed]:
         raise ConfigEditError(
@@ -121,8 +124,6 @@ def _apply(options: Namespace, active: str, steps: Sequence[_Step], *, drains: b
 
     If `drains` is set, first move the worker's instances to other workers.
     """
-    from agent.config.load import digest_of  # noqa: PLC0415
-
     previous = [active, *(step.text for step in steps)]
     steps = [step for step, before in zip(steps, previous, strict=False) if step.text != before]
     if not steps:
@@ -161,11 +162,6 @@ def _apply(options: Namespace, active: str, steps: Sequence[_Step], *, drains: b
 
 def _validate(options: Namespace, steps: Sequence[_Step]) -> None:
     """Raise ConfigEditError unless the text of every step is a valid configuration."""
-    from agent.config.errors import ConfigError  # noqa: PLC0415
-    from agent.config.load import parse  # noqa: PLC0415
-    from agent.config.toml.editor import ConfigEditError  # noqa: PLC0415
-    from recovery_kits.registry import kits  # noqa: PLC0415
-
     for step in steps:
         try:
             parse(step.text, options.config, kits(), None)
@@ -185,8 +181,6 @@ def _preview(options: Namespace, active: str, steps: Sequence[_Step], *, drains:
 
 def _submit(options: Namespace, active: str, step: _Step, *, dry_run: bool = False) -> ChangeReport:
     """Replace the configuration `active` on every voter, and wait for the result."""
-    from agent.config.load import digest_of  # noqa: PLC0415
-
     started_at = time.monotonic()
     report = AgentClient(options.socket, APPLIED_WITHIN_S + 5).apply_config(
         step.text,

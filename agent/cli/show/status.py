@@ -5,6 +5,7 @@ from argparse import Namespace
 from collections.abc import Iterator, Sequence
 
 from msgspec.structs import asdict, replace
+lazy from rich.live import Live
 
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
@@ -36,6 +37,7 @@ from agent.terminal import exits
 from agent.terminal.language import language
 from agent.terminal.output import print_error, print_json, print_line
 from agent.terminal.screen import Cell, Grid, Page, Row, Screen, to_renderable
+lazy from agent.cli.common.workers import show_workers
 
 REFRESH_INTERVAL_S = 0.25
 EVIDENCE_INTERVAL_S = 1.0  # Fetching the backends, pools and approvals involves the other nodes.
@@ -186,8 +188,6 @@ def _fetch_mirrors_if_stale(client: AgentClient, report: StatusReport) -> list[M
 def show_nodes(options: Namespace) -> int:
     """Run `kage node list`: show the details of all nodes and comm paths."""
     if getattr(options, "workers", False):  # A separate list, so that scripts do not mistake them for voters.
-        from agent.cli.common.workers import show_workers  # noqa: PLC0415 (`kage status` must start quickly)
-
         return show_workers(options)
     client, screen = AgentClient(options.socket), Screen.for_stdout()
     report = client.status()
@@ -205,8 +205,6 @@ def _watch(client: AgentClient, screen: Screen, name: str | None, *, json: bool)
             "in a script, poll `kage status --json` instead",
         )
         return exits.USAGE
-    from rich.live import Live  # noqa: PLC0415 (slow to import; only terminals need it)
-
     # Fail at once if the agent or the hierarchy is missing. Later errors are shown on the screen instead.
     _filter_hierarchy(client.status(), name)
     try:

@@ -8,19 +8,22 @@ from getpass import getpass
 from agent.api.client import AgentClient
 from agent.api.transport.caller import local_user
 from agent.console.ports import CONSOLE_USER, HOST, console_port
+from agent.system.imports import complete_imports
 from agent.system.text import UNREADABLE, sanitize
 from agent.terminal import exits
 from agent.terminal.output import print_error, print_json, print_line, read_line
 from recovery_kits.linux.sockets import foreign_port_holders, port_holders
+lazy from agent.api.transport import tokens
+lazy from agent.api.transport.passwords import hash_password
+lazy from agent.console.server import console_url
+lazy from agent.console.server import serve as serve_console
+lazy from agent.system import log
 
 MIN_PASSWORD_LENGTH = 12
 
 
 def show_address(options: Namespace) -> int:
     """Print a single-use sign-in link for this node's web console, and any SSH tunnels needed to reach it."""
-    from agent.api.transport import tokens  # noqa: PLC0415
-    from agent.console.server import console_url  # noqa: PLC0415 (loads a web server)
-
     settings = AgentClient(options.socket).console()
     user = options.user or local_user()
     admin_token = ""
@@ -65,8 +68,6 @@ def show_address(options: Namespace) -> int:
 
 def show_password(options: Namespace) -> int:
     """Read a console password from the terminal or stdin, and print its hash for the configuration file."""
-    from agent.api.transport.passwords import hash_password  # noqa: PLC0415
-
     if sys.stdin.isatty():
         password = _prompt_for_password("Password: ")
         if password != _prompt_for_password("Repeat the password: "):
@@ -101,9 +102,7 @@ def _prompt_for_password(prompt: str) -> str:
 
 def serve(options: Namespace) -> int:
     """Run the web console's server until it is stopped. The console's systemd unit runs this subcommand."""
-    from agent.console.server import serve as run  # noqa: PLC0415
-    from agent.system import log  # noqa: PLC0415
-
+    complete_imports()
     log.configure()
-    asyncio.run(run(options.agent))
+    asyncio.run(serve_console(options.agent))
     return exits.OK

@@ -11,6 +11,10 @@ from agent.cli.parser import KEY_FILE
 from agent.system.text import one_line
 from agent.terminal import exits
 from agent.terminal.output import print_error, print_json, print_line
+lazy from agent.comm import keys
+lazy from agent.config.errors import ConfigError
+lazy from agent.config.load import read_text
+lazy from agent.storage.replay import ReplayError, replay
 
 
 def run_agent(options: Namespace) -> int:
@@ -30,8 +34,6 @@ def make_key(options: Namespace) -> int:
 
     Creating a key never overwrites an existing file.
     """
-    from agent.comm import keys  # noqa: PLC0415 (loads the ciphers)
-
     step, summary = {
         "add": (
             keys.add,
@@ -78,9 +80,6 @@ def _key_file(config: Path) -> Path:
 
     The configuration is not validated, because it may still be incomplete or invalid at this stage.
     """
-    from agent.config.errors import ConfigError  # noqa: PLC0415 (takes 0.1 s to load)
-    from agent.config.load import read_text  # noqa: PLC0415
-
     try:
         configured = tomllib.loads(read_text(config))["cluster"]["key_file"]
     except ConfigError, ValueError, KeyError, TypeError:
@@ -90,8 +89,6 @@ def _key_file(config: Path) -> Path:
 
 def replay_journal(options: Namespace) -> int:
     """Run `kage replay`: replay a journal through the core and print the result, as a list with `--json`."""
-    from agent.storage.replay import ReplayError, replay  # noqa: PLC0415
-
     try:
         if options.json:
             print_json(list(replay(options.file)))

@@ -7,6 +7,9 @@ import time
 from argparse import ArgumentTypeError
 from typing import NamedTuple
 
+lazy from agent.config.toml.spelling import fold
+lazy from agent.config.toml.typed import parse_duration_ms
+
 _TIME_FORMATS = ("%H:%M", "%H:%M:%S")
 _DATE_FORMATS = (
     "%Y-%m-%d",
@@ -26,9 +29,6 @@ def parse_moment(text: str) -> Moment:
 
     A time of day without a date means its most recent occurrence.
     """
-    from agent.config.toml.spelling import fold  # noqa: PLC0415 (`kage status` must not load agent.config)
-    from agent.config.toml.typed import parse_duration_ms  # noqa: PLC0415
-
     now = time.time()
     try:
         return Moment(now - parse_duration_ms(text) / 1_000)

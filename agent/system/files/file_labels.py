@@ -15,10 +15,8 @@ import os
 import stat
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from agent.system.files.selinux_policy import FileContexts
+from agent.system.files.selinux_policy import FileContexts
 
 ATTRIBUTE = "security.selinux"
 UNLABELLED = ":unlabeled_t"  # The kernel reports this type for a file without a valid label.
@@ -67,8 +65,6 @@ class Policy:
         if not is_enabled():
             return None
         if self._contexts is None:
-            from agent.system.files.selinux_policy import FileContexts  # noqa: PLC0415 (other hosts never load it)
-
             self._contexts = FileContexts()
         return self._contexts.look_up(path, stat.S_IFMT(mode))
 

@@ -15,6 +15,7 @@ from agent.health.goals import (
 )
 from agent.health.service_state import failed_on
 from agent.terminal.waiting.aborts import AbortWatcher
+lazy from recovery_kits.registry import kits
 
 
 class MoveWatcher:
@@ -221,8 +222,6 @@ def _describe_stall(hierarchy: HierarchyView, node: str, origin: str) -> str:
 
 
 def _uses_aws(hierarchy: HierarchyView) -> bool:
-    from recovery_kits.registry import kits  # noqa: PLC0415 (keeps the start of every command fast)
-
     found = (kits().get(resource.kit) for resource in hierarchy.resources)
     return any(kit is not None and kit.aws_services for kit in found)
 

@@ -10,6 +10,7 @@ import socket
 import syslog
 from pathlib import Path
 
+from agent.system.imports import complete_imports
 from agent.system.processes.memory import protect_from_memory_pressure
 from recovery_kits.mirror.nbd.negotiation import ExportInfo
 from recovery_kits.mirror.nbd.protocol import NbdError
@@ -27,6 +28,7 @@ def main(sock: socket.socket, name: str) -> None:
     null = os.open(os.devnull, os.O_RDWR)
     for descriptor in (0, 1, 2):
         os.dup2(null, descriptor)
+    complete_imports()
     if refused := protect_from_memory_pressure():
         syslog.syslog(f"{name}: the relay runs without {', '.join(refused)}")
     try:

@@ -23,6 +23,7 @@ import ssl
 import syslog
 from pathlib import Path
 
+from agent.system.imports import complete_imports
 from agent.system.processes.memory import disable_core_dumps, protect_from_memory_pressure
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.nbd.wire import Wire
@@ -55,6 +56,7 @@ class Acceptor:
 
         The agent then starts another listener.
         """
+        complete_imports()
         if refused := protect_from_memory_pressure():
             syslog.syslog(f"{self._export.name}: the disk server runs without {', '.join(refused)}")
         try:

@@ -157,7 +157,6 @@ def test_command_that_can_stop_a_service_leaves_its_directory_and_keeps_its_path
     module, _, name = handler.partition(":")
     monkeypatch.setattr(import_module(f"agent.cli.{module}"), name, record)
     monkeypatch.setattr(sys, "argv", ["kage", command, "--socket", "agent.sock"])
-    monkeypatch.setattr("gc.freeze", lambda: None)
     monkeypatch.chdir(tmp_path)
     assert main() == 0
     assert seen == [Path("/") if leaves else tmp_path, tmp_path / "agent.sock"]

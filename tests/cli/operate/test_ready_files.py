@@ -45,7 +45,7 @@ def test_accept_stores_any_entry_but_warns_if_it_matches_nothing(
     )
     monkeypatch.setattr(ready_files, "AgentClient", lambda _socket: client)
     monkeypatch.setattr(ready_files, "find_differences", lambda *_: ([extra], []))
-    monkeypatch.setattr("agent.cli.setup.config.apply_config_text", apply)
+    monkeypatch.setattr("agent.cli.operate.ready_files.apply_config_text", apply)
     assert main(["ready", "--accept", f"{tmp_path}/{entry}"]) == 0
     assert f'"{tmp_path}/{entry}"' in apply.call_args.args[1]
     output, errors = capsys.readouterr()
