@@ -3,7 +3,6 @@
 import shlex
 from pathlib import Path
 
-from agent.core.protocol_version import OLDEST_SUPPORTED_VERSION
 from agent.server.views.upgrade_plan import OLDEST_SUPPORTED_RELEASE, format_release
 
 SCRIPTS = Path(__file__).parent / "scripts"
@@ -16,7 +15,6 @@ def read_scripts(package_format: str) -> dict[str, str]:
     variables = {
         # The Ansible module `info` reads this line from the package.
         "oldest_release": format_release(OLDEST_SUPPORTED_RELEASE),
-        "oldest_protocol": str(OLDEST_SUPPORTED_VERSION),
         "preflight": (SCRIPTS / "preflight.py").read_text(),
     }
     assignments = "".join(f"{name}={shlex.quote(value)}\n" for name, value in variables.items())

@@ -18,7 +18,6 @@ import msgspec
 
 from agent.api.errors import AgentTimeoutError, ApiError, NotOffered, Unreachable
 from agent.api.event_filter import HistoryQuery
-from agent.api.guest_view import filter_report
 from agent.api.reports import (
     AnswerReport,
     AvailabilityReport,
@@ -55,7 +54,6 @@ from agent.decoding import decode_json
 from agent.plan.pools.start_order import Together
 from agent.system.files.instance_lock import is_restarting
 from agent.system.processes import procfs
-from agent.system.withholding import Withheld, find_withheld
 
 TIMEOUT_S = 15.0  # Longer than the server's request timeout, so that the server's error arrives first.
 TARGET_CHECK_S = 60.0  # the additional time for a request that checks a node's access to AWS
@@ -507,8 +505,6 @@ class AgentClient:
         status, data = self._exchange(method, target, body)
         if status != 200:
             raise self._response_error(status, data)
-        if find_withheld() == Withheld.FREE_TEXT and not target.startswith("/v1/config"):
-            data = filter_report(data)
         return self._decode(data, report)
 
     def _command(

@@ -1,6 +1,6 @@
 """Holds the RPC replies that exceed one message, so that their callers can fetch them in parts.
 
-The first reply is then only a reference. A caller of 0.7.0 cannot decode it, and fails at once.
+The first reply is then only a reference.
 """
 
 import asyncio

@@ -419,7 +419,7 @@ class HierarchyTable:
     defaults: Annotated[
         Literal["0.5", "0.6", "0.7"] | None,
         Meta(
-            description="This key is accepted, and has no effect. Leave it as it is during an upgrade.",
+            description="This key is accepted, and has no effect.",
         ),
     ] = None
     switchback: Annotated[

@@ -33,13 +33,6 @@ from agent.core.messages import Forward, Message, Register
 FIRST_VERSION = 1  # the version of a heartbeat that announces none
 CURRENT_VERSION = 9  # the version of this agent
 OLDEST_SUPPORTED_VERSION = 8  # the version of the previous release, the only other one that a cluster may mix
-OUTPUT_VERSION = 8  # the first version that keeps output out of its sentences (`agent.core.text.output`)
-DECLARED_FILES_VERSION = 8  # the first version that compares the files that units declare (`OwnerNeeds`)
-COPY_TEST_VERSION = 8  # the first version that tests a copy of files, and tells of an untested reload
-FILE_DIGESTS_VERSION = 8  # the first version that compares digests before it lists the compared files
-RENEWAL_VERSION = (
-    8  # the first version that renews expiring maintenance (`policy.planned.maintenance_renewal`)
-)
 
 # Types that are the same in every version; they make up most of a report.
 _PRIMITIVE_TYPES: Final = frozenset({bool, int, str})

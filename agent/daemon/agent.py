@@ -49,7 +49,6 @@ from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, Tag
 from agent.core.messages import Command
 from agent.core.node import Node
 from agent.core.policy.conditions import is_obsolete
-from agent.core.protocol_version import OUTPUT_VERSION
 from agent.core.text.phrases import Text, message
 from agent.executor.activity import ActivityLog
 from agent.executor.checks.health_checks import HealthMonitor
@@ -623,12 +622,6 @@ class Agent:
     def _connect_notices(self) -> None:
         self.notices.on_add = self._on_notice
         self.notices.redact = self.redact
-        self.notices.has_older_peer = self._has_older_peer
-
-    def _has_older_peer(self) -> bool:
-        """Return whether this run has heard a peer whose sentences may contain an application's output."""
-        peers = self.node.state.peers.values()
-        return any(peer.incarnation and peer.vocabulary < OUTPUT_VERSION for peer in peers)
 
     def log_line(self, tag: str, line: str) -> None:
         """Log a line of output from the kit or script of the resource `tag`."""

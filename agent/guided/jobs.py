@@ -49,29 +49,6 @@ def find_job_problems(config: Config, node: NodeId) -> Iterator[Finding]:
         yield from (replace(finding, problem=f"{name}: {finding.problem}") for _, finding in hazards)
 
 
-def find_job_changes(config: Config, node: NodeId) -> Iterator[Finding]:
-    """Yield the jobs of this host that an upgrade to 0.8.0 turns into problems, and the unexamined nodes."""
-    for finding in find_job_problems(config, node):
-        yield (
-            finding
-            if finding.note
-            else replace(finding, problem=f"{finding.problem}, so a standby will be `not ready`")
-        )
-    others = {
-        other
-        for spec in config.cluster.hierarchies
-        for other in spec.nodes
-        if other != node and len(spec.nodes) > 1 and describe_subject(config, spec.name, other).directories
-    }
-    if others:
-        yield Finding(
-            f"an unguarded job that names a hierarchy's data will be a problem, and only the jobs of {node} "
-            "have been examined",
-            f"also run this command on {', '.join(sorted(others))}",
-            note=True,
-        )
-
-
 def describe_configured_jobs(config: Config, node: NodeId) -> Iterator[str]:
     """Yield the note of `describe_related_jobs` for each hierarchy that can move to or from this node."""
     for name in _list_movable(config, node):

@@ -30,7 +30,7 @@ class HookResult(msgspec.Struct, frozen=True, kw_only=True):
 
     roll: int
     trouble: str = ""  # The error message, or "" on success.
-    output: str | None = None  # The program's last lines. Release 0.7.0 sends them in `trouble`.
+    output: str | None = None  # The program's last lines. See `agent.pools.hooks` for None.
 
 
 class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -48,7 +48,7 @@ class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
     vacates: bool = False  # Whether that maintenance moves its instances to other workers.
     instances: dict[str, str] = {}  # pool -> InstanceState
     why: dict[str, str] = {}  # pool -> the cause of its instance's failure
-    output: dict[str, str] = {}  # pool -> the output that explains `why`; 0.7.0 sends it as part of `why`
+    output: dict[str, str] = {}  # pool -> the output that explains `why`
     failed_with: dict[str, str] = {}  # pool -> the configuration digest at its failure, until it is up again
     ages_ms: dict[str, int] = {}  # pool -> the uptime of its instance
     memory: dict[str, float] = {}  # pool -> memory use as a percentage of its limit

@@ -209,7 +209,7 @@ class Procedure:
                 usages = {path: measure(Path(path)) for path in self._data}
                 self._storage.require_usable_disk(sum(usage.size for usage in usages.values()))
                 self._findings += preflight.require_movable_data(application, usages, reports)
-                self._findings += jobs.require_guarded_jobs(cluster, application, self._all_nodes)
+                jobs.require_guarded_jobs(cluster, application, self._all_nodes)
             self._findings += left_behind.require_none(cluster, application, self._data)
         text = self._storage.tables if self._storage and not self._storage.is_configured else ""
         text += self._unit_tables() + address_tables

@@ -57,7 +57,7 @@ WITHDRAW_TIMEOUT_S = 60.0
 OFFER_FILE, LOG_FILE = "invitation", "invitation.log"  # In the runtime directory.
 JOINED_FILE = "invited-nodes"  # In the state directory: the addresses that have received the files.
 _TOO_OLD = (
-    "the host cannot join, because its release is older than 0.7.0; nothing was changed. Install this "
+    "the host cannot join, because its release is older than 0.8.0; nothing was changed. Install this "
     "node's version of the package there, and run `kage join` again with the same invitation"
 )
 

@@ -105,8 +105,6 @@ class NoticeLog:
         self._flush_lock = asyncio.Lock()
         self.on_add: Callable[[], None] = lambda: None
         self.redact: Callable[[str], str] = str  # Removes secrets from the text of a new notice.
-        # Any notice may repeat a peer's sentence, in which release 0.7.0 does not separate the output.
-        self.has_older_peer: Callable[[], bool] = lambda: False
 
     @property
     def last_id(self) -> int:
@@ -121,7 +119,6 @@ class NoticeLog:
         """
         phrase = map_values(notice.phrase, self.redact)
         notice = replace(notice, phrase=phrase, text=texts().render_event(phrase, self.redact(notice.text)))
-        separates_output = separates_output and not self.has_older_peer()
         logged = LoggedNotice(
             self._next_id, time.time(), self._node, notice, separates_output=separates_output
         )

@@ -20,7 +20,7 @@ check_preconditions() {
     for python in /opt/kagemusha/bin/python python3; do
         "$python" -I -S -c '' 2>/dev/null || continue
         code=0
-        printf '%s' "$preflight" | timeout 60 "$python" -I -S - "$oldest_release" "$oldest_protocol" || code=$?
+        printf '%s' "$preflight" | timeout 60 "$python" -I -S - "$oldest_release" || code=$?
         [ $code -ne 3 ] || return 1
         [ $code -eq 0 ] || echo "kagemusha: the check for older agents failed. The installation continues." >&2
         return 0

@@ -1,6 +1,6 @@
 """The check with which the packages refuse an installation, before they stop or change anything.
 
-Usage: preflight.py OLDEST_RELEASE OLDEST_PROTOCOL_VERSION
+Usage: preflight.py OLDEST_RELEASE
 
 The build embeds this program in preinst and %pre, which run before the package is unpacked. It may therefore
 import only the standard library, and must work with Python 3.9 and with the API of every release.
@@ -66,17 +66,14 @@ def _major_minor(version: str) -> tuple[str, ...]:
     return match.groups() if match else ()
 
 
-def call_agent(path: str, body: object = None) -> Any:
-    """Return the agent's response to a GET, or to a POST of `body`. Return None if the request fails."""
+def call_agent(path: str) -> Any:
+    """Return the agent's response to a GET, or None if the request fails."""
     with closing(HTTPConnection("localhost")) as connection:
         connection.sock = socket.socket(socket.AF_UNIX)
         connection.sock.settimeout(TIMEOUT_S)
         try:
             connection.sock.connect(SOCKET)
-            if body is None:
-                connection.request("GET", path)
-            else:
-                connection.request("POST", path, json.dumps(body), {"Content-Type": "application/json"})
+            connection.request("GET", path)
             response: HTTPResponse = connection.getresponse()
             return json.load(response) if response.status == 200 else None
         except (OSError, HTTPException, ValueError):
@@ -104,25 +101,7 @@ def installed_version() -> str:
     return ""
 
 
-def has_older_worker(status: dict[str, Any], oldest_protocol: int) -> bool:
-    """Return whether a running worker is known to have a protocol version below `oldest_protocol`.
-
-    Workers send no heartbeats. An agent reports only the lowest version of all nodes and workers, with a
-    guess for those that are down. That version is therefore evidence only while all of them respond.
-    """
-    workers = status.get("workers")
-    if not workers or any(node["standing"] not in {"self", "alive"} for node in status["nodes"]):
-        return False
-    instances = [instance for pool in call_agent("/v1/instances") or () for instance in pool["instances"]]
-    responding = {instance["node"] for instance in instances if instance["state"] not in {"lost", "unknown"}}
-    if not responding.issuperset(workers):
-        return False
-    request = {"action": "inspect", "hierarchy": "upgrade"}
-    report = call_agent("/v1/host", {"node": status["node"], "request": request}) or {}
-    return bool(0 < report.get("protocol_version", 0) < oldest_protocol)
-
-
-def find_old_agents(oldest: str, oldest_protocol: int) -> list[str]:
+def find_old_agents(oldest: str) -> list[str]:
     """Return a sentence about each running agent that is older than the release `oldest`."""
     status = call_agent("/v1/status")
     if status is None:
@@ -132,12 +111,9 @@ def find_old_agents(oldest: str, oldest_protocol: int) -> list[str]:
         return []
     versions = {node["name"]: node["version"] for node in status["nodes"] if node["standing"] == "alive"}
     versions[status["node"]] = status["version"]
-    old = [
+    return [
         f"{name} runs {version}" for name, version in sorted(versions.items()) if is_older(version, oldest)
     ]
-    if not old and has_older_worker(status, oldest_protocol):
-        return [f"a worker runs an older release; run `kage version` on {', '.join(status['workers'])}"]
-    return old
 
 
 def _describe_process(process: Path) -> Iterator[str]:
@@ -167,10 +143,10 @@ def find_mirror_processes() -> list[str]:
     return sorted(refusals)
 
 
-def main(oldest: str, oldest_protocol: str) -> int:
+def main(oldest: str) -> int:
     """Print the reasons to refuse the installation, and return the exit code."""
     refusals = find_mirror_processes()
-    if agents := find_old_agents(oldest, int(oldest_protocol)):
+    if agents := find_old_agents(oldest):
         listed = "\n".join(f"  - {agent}" for agent in agents)
         refusals.insert(0, OLD_AGENTS.format(oldest=oldest, agents=listed))
     if not refusals:

@@ -377,7 +377,7 @@ def test_older_cluster_is_upgraded_only_with_all_agents_stopped(site: Site) -> N
     site.set_variables(kagemusha_applications=[])
     pid = owner.unit_property("redis", "MainPID")
 
-    assert "cannot work beside an agent that is older than 0.7.0" in site.play("site.yml", succeeds=False)
+    assert "cannot work beside an agent that is older than 0.8.0" in site.play("site.yml", succeeds=False)
     standby.run("systemctl", "stop", "kagemusha")
     output = site.play("site.yml", "--limit=db-02", DEGRADED, succeeds=False)
     assert "cannot work beside the agents on db-01" in output

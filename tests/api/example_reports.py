@@ -48,7 +48,7 @@ def peer(standing: str = "alive", comm: str = "up", paths: list[PathView] | None
         comm=comm,
         paths=both if paths is None else paths,
         config_digest="0123456789ab",
-        version="0.7.0",
+        version="0.8.0",
         keys=["1a2b3c4d"],
     )
 
@@ -118,13 +118,13 @@ def status(
         standing="self",
         comm=local_comm,
         config_digest="0123456789ab",
-        version="0.7.0",
+        version="0.8.0",
         keys=["1a2b3c4d"],
     )
     return StatusReport(
         cluster="garoon",
         node="db-01",
-        version="0.7.0",
+        version="0.8.0",
         config_digest="0123456789ab",
         quorum="none",
         time=1_795_000_000.0,

@@ -95,13 +95,6 @@ def test_survey_and_change_do_not_block_each_other(monkeypatch: pytest.MonkeyPat
         release.set()
 
 
-def test_inspection_reports_lowest_version_of_voters(tmp_path):
-    context = Mock(state_dir=tmp_path, protocol_version=7)
-    context.config.cluster.hierarchies = []
-    report = asyncio.run(HostService(context).submit(context.me, Inspect(hierarchy="app")))
-    assert report.protocol_version == 7
-
-
 def test_unstable_disk_name_is_replaced_by_its_link_if_it_has_one(tmp_path: Path) -> None:
     (tmp_path / "nvme-vol53").symlink_to("/dev/nvme53n1")
     assert stable_name("/dev/nvme53n1", tmp_path) == str(tmp_path / "nvme-vol53")

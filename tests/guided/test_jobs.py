@@ -38,14 +38,6 @@ def test_failed_search_is_reported(host: JobHost, monkeypatch: pytest.MonkeyPatc
     assert finding.problem == "the jobs of a cannot be checked: no access"
 
 
-def test_upgrade_plan_names_the_jobs_and_the_node_that_it_has_examined(host: JobHost) -> None:
-    table = host.write("etc/cron.d/backup", BACKUP)
-    job, limit = jobs.find_job_changes(make_config(), A)
-    assert f"--accept {table}" in job.remedy
-    assert "only the jobs of a" in limit.problem
-    assert limit.remedy == "also run this command on b"
-
-
 @pytest.mark.parametrize(
     ("line", "is_noted"),
     [

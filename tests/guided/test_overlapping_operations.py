@@ -209,7 +209,7 @@ def test_units_stay_withheld_after_the_maintenance_has_expired(app, monkeypatch,
         assert_finished(app)
 
     monkeypatch.setattr(growth, "MAINTENANCE_MS", 20_000)
-    # Only an agent of 0.7.0 lets the maintenance expire while the units are stopped.
+    # The units must stay stopped even without the renewal of the maintenance.
     monkeypatch.setattr(maintenance_renewal, "RENEWAL_VERSION", CURRENT_VERSION + 1)
     simulate(scenario)
 

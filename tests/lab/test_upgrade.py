@@ -31,7 +31,6 @@ from tests.released.checkout import PREVIOUS_RELEASE, recorded
 pytestmark = MARKS
 
 RELEASED_KINDS = set(recorded(PREVIOUS_RELEASE, "offered.json")["words"]["Kind"].values())
-NEW_SETTING = "include_output = true"  # The last release cannot read this key.
 # The lab is no production system, so the doctor finds problems under every release.
 DOCTOR = "kage doctor --json 2>doctor.log || [ $? = 1 ]"
 # This leaves 8 % of the system disk free, which raises a warning but keeps a standby ready.
@@ -108,8 +107,6 @@ def test_upgrade_needs_no_action_and_disturbs_no_client(shop: PackagedCluster) -
         steps = plan_with_new_package(shop, shop.standby)
         assert re.findall(r"^# (db-\d+),", steps, re.MULTILINE) == [shop.standby, shop.owner]
         assert steps.count(f"apt install ./{shop.new.name}\n") == 2
-        # Only the owner has the database's settings.
-        assert re.findall(r"Before you install .*: run (.*) as root", steps) == ["`kage upgrade --plan`"]
         assert "before" not in plan_with_new_package(shop, shop.owner).lower()
         install(shop, UPGRADE_COMMAND, shop.new)
 
@@ -172,18 +169,9 @@ def test_upgraded_cluster_sends_new_notifications_only_for_faults(
     assert len(pages) == 1
 
 
-def test_plan_names_the_setting_that_prevents_the_downgrade(shop: PackagedCluster) -> None:
-    key = NEW_SETTING.partition(" ")[0]
-    with undisturbed(shop, "new setting and its removal"):
-        shop.configure(f"/^notices = /a {NEW_SETTING}")
-        (obstacle,) = re.findall(r"before downgrading: (.*)", plan(shop, shop.owner, shop.old))
-        shop.configure(f"/^{key} /d")
-    assert key in obstacle
-    assert "before downgrading" not in plan(shop, shop.owner, shop.old)
-
-
 def test_downgrade_disturbs_no_client(shop: PackagedCluster) -> None:
     with undisturbed(shop, "downgrade"):
+        assert "before downgrading" not in plan(shop, shop.owner, shop.old)
         install(shop, DOWNGRADE_COMMAND, shop.old)
 
 

@@ -1,7 +1,7 @@
 """The steps of docs/how-to/upgrade.md on a `PackagedCluster`, each with the checks that it must pass."""
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -81,17 +81,8 @@ def require_ready(shop: PackagedCluster, node: str) -> None:
     shop.run(node, " || ".join([documented("kage ready")] * 3))
 
 
-def install(
-    shop: PackagedCluster,
-    command: str,
-    package: Path,
-    *,
-    check: Callable[[PackagedCluster, str], None] = require_ready,
-) -> None:
-    """Install a package on the standby and then on the owner, and assert that no configuration changes.
-
-    `check` is called with each node after its installation.
-    """
+def install(shop: PackagedCluster, command: str, package: Path) -> None:
+    """Install a package on the standby and then on the owner, and assert that no configuration changes."""
     version = wheel_version(next(package.parent.glob("*.whl")))
     before = shop.guests[shop.owner].read(CONFIG_FILE)
     for node in (shop.standby, shop.owner):
@@ -103,7 +94,7 @@ def install(
         remaining = plan(shop, node, package)
         assert remaining.count("apt install") == (node == shop.standby)
         assert "Resolve before" not in remaining
-        check(shop, node)
+        require_ready(shop, node)
     assert [guest.read(CONFIG_FILE) for guest in shop.guests.values()] == [before, before]
 
 

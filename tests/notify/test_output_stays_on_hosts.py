@@ -6,7 +6,6 @@ No configuration contains the planted secrets, so masking cannot hide them.
 import json
 import os
 import re
-import sys
 import tarfile
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -19,8 +18,6 @@ from agent.api.guest_view import filter_report
 from agent.cli.main import main
 from agent.cli.show import support
 from agent.storage.replay import DIFFERENT, replay
-from tests.released.checkout import release_environment
-from tests.support.capabilities import CLONE, needs
 from tests.support.loopback import LONG_DEAD_AFTER, AgentProcess, loopback
 from tests.support.waiting import wait_until
 
@@ -233,31 +230,3 @@ def test_bundle_has_output_on_request(site: Site) -> None:
     assert find_kinds(bundle["log.txt"]) >= IN_EVENTS | {"notifier"}
     assert "track" in find_kinds(bundle["status.json"])
     assert "fence" in find_kinds(bundle["check.txt"])
-
-
-@needs(CLONE)
-def test_output_from_older_peer_reaches_no_outlet_of_this_node(tmp_path: Path) -> None:
-    """Release 0.7.0 puts the output into its events, its reports and its diagnosis."""
-    write_programs(tmp_path)
-    failing = TABLES[: TABLES.index("[hierarchy.checks]")].replace('["a"]', '["b"]')
-    destinations = TABLES[TABLES.index("[notify.pager]") : TABLES.index("[notify.trusted]")]
-    config = tmp_path / "cluster.toml"
-    with loopback(tmp_path) as cluster:
-        cluster.configure(LONG_DEAD_AFTER)
-        config.write_text(config.read_text() + (failing + destinations).replace("HOME", str(tmp_path)))
-        site = Site(tmp_path, cluster.start("a"))
-        older = (sys.executable, "-P", "-m", "agent.cli.main")
-        cluster.start("b", program=older, **release_environment("298fcbfc"))
-
-        def list_own(destination: str) -> list[dict]:
-            return [message for message in site.read_messages(destination) if message["node"] == "a"]
-
-        wait_until(lambda: list_own("pager"))
-        assert "Zq7xstart" in str(site.agent.api.status())
-        outlets = {"pager": list_own("pager"), "chat": list_own("chat"), **site.collect_bundle("mixed")}
-    page = outlets["pager"][0]
-    assert (page["incident_id"], page["incident_state"]) == ("loopback/starts/outage/1", "open")
-    assert page["text"].startswith("starts is down")
-    assert "resource-failed" in outlets["events.txt"]
-    assert "starter" in outlets["status.txt"]
-    assert {name: kinds for name, text in outlets.items() if (kinds := find_kinds(text))} == {}

@@ -37,7 +37,7 @@ time.sleep(600)
 MIRROR = "/run/kagemusha/mirror"
 RECORD = f"{MIRROR}/.record/data/db-02/record"
 NOBODY = ("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups")
-BOTH_WAYS = ("1. Upgrade every node and worker to 0.7.0", "2. Run `systemctl stop kagemusha` on ALL nodes")
+BOTH_WAYS = ("1. Upgrade every node and worker to 0.8.0", "2. Run `systemctl stop kagemusha` on ALL nodes")
 
 
 @dataclass(frozen=True)
@@ -103,25 +103,14 @@ def cluster(own: str, **peers: tuple[str, str]) -> dict[str, Any]:
     return {"/v1/status": {"node": "a", "version": own, "nodes": views}}
 
 
-def with_worker(state: str, lowest_protocol: int, peer: str = "alive") -> dict[str, Any]:
-    responses = cluster("0.7.0", b=(peer, "0.7.0"))
-    responses["/v1/status"]["workers"] = ["w"]
-    responses["/v1/instances"] = [{"instances": [{"node": "w", "state": state}]}]
-    return responses | {"/v1/host": {"protocol_version": lowest_protocol}}
-
-
 TOO_OLD = {
-    "own": (cluster("0.6.0", b=("alive", "0.7.0")), "- a runs 0.6.0"),
+    "own": (cluster("0.7.0", b=("alive", "0.8.0")), "- a runs 0.7.0"),
     "unnumbered": (cluster("0.1.dev2013+g6b329d11"), "- a runs 0.1.dev2013"),
-    "peer": (cluster("0.7.0", b=("alive", "0.6.0.dev5+g1")), "- b runs 0.6.0.dev5"),
-    "worker": (with_worker("up", 6), "run `kage version` on w"),
+    "peer": (cluster("0.8.0", b=("alive", "0.7.0.dev5+g1")), "- b runs 0.7.0.dev5"),
 }
 SUPPORTED = {
-    "absent-peers": cluster("0.7.0", b=("lost", "0.6.0"), c=("left", "0.6.0"), d=("never-heard", "")),
-    "later-builds": cluster("0.7.0.dev5+g1", b=("alive", "0.10.0"), c=("alive", "0+unknown")),
-    "worker": with_worker("up", 7),
-    "lost-worker": with_worker("lost", 4),
-    "worker-and-lost-peer": with_worker("up", 6, peer="lost"),
+    "absent-peers": cluster("0.8.0", b=("lost", "0.7.0"), c=("left", "0.7.0"), d=("never-heard", "")),
+    "later-builds": cluster("0.8.0.dev5+g1", b=("alive", "0.10.0"), c=("alive", "0+unknown")),
 }
 
 
@@ -141,23 +130,23 @@ def test_package_installs_and_reinstalls_unless_an_older_agent_runs(host: Host, 
 
 
 def test_hung_agent_of_a_supported_release_is_replaced(host: Host) -> None:
-    host.set_installed_version("0.7.0")
+    host.set_installed_version("0.8.0")
     host.start_agent({})
     host.assert_accepted()
 
 
 def test_hung_older_agent_is_refused_also_without_systemd(host: Host) -> None:
-    host.set_installed_version("0.6.0")
+    host.set_installed_version("0.7.0")
     host.start_agent({})
     host.root.run("rmdir /run/systemd/system")
-    host.assert_refused("this node runs 0.6.0, and its agent does not respond", *BOTH_WAYS)
+    host.assert_refused("this node runs 0.7.0, and its agent does not respond", *BOTH_WAYS)
 
 
 def test_older_agent_is_refused_while_it_restarts_and_replaced_once_it_is_stopped(host: Host) -> None:
-    host.set_installed_version("0.6.0")
+    host.set_installed_version("0.7.0")
     host.root.run("""python3 -c 'from socket import *; socket(AF_UNIX).bind("/run/kagemusha/agent.sock")'""")
     host.root.fake_systemd("activating")
-    host.assert_refused("this node runs 0.6.0")
+    host.assert_refused("this node runs 0.7.0")
     host.root.fake_systemd("inactive")
     host.assert_accepted()
     assert "start kagemusha.service" not in host.root.systemctl_calls()
@@ -188,6 +177,6 @@ def test_first_installation_is_refused_only_beside_an_older_agent(host: Host) ->
     host.root.run(host.manager.remove)
     host.assert_accepted()
     host.root.run(host.manager.remove)
-    host.start_agent(cluster("0.6.0"))  # An installation by pip could have started it.
-    assert "- a runs 0.6.0" in host.root.run(f"! {host.manager.install} {host.newer}")
+    host.start_agent(cluster("0.7.0"))  # An installation by pip could have started it.
+    assert "- a runs 0.7.0" in host.root.run(f"! {host.manager.install} {host.newer}")
     host.root.run("test ! -e /opt/kagemusha/bin")

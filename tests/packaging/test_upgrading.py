@@ -126,7 +126,6 @@ def test_application_keeps_running_through_failed_and_repeated_upgrades(
     plan = node.print_plan()
     assert "# db-01, " in plan
     assert "cannot be checked" not in plan
-    assert "so shop will be judged more strictly" in plan
 
     # With a corrupt package, dpkg rolls back to the released version and restarts its agent.
     node.sh("head -c 9000000 /opt/new.deb >/opt/damaged.deb")
@@ -167,7 +166,7 @@ def test_package_refuses_beside_an_older_agent_until_it_is_stopped(node: Node, b
     assert "cannot be upgraded node by node" in node.print_plan()
 
     output = node.sh("dpkg --install /opt/new.deb", code=1)
-    assert "cannot work beside an agent that is older than 0.7.0" in output
+    assert "cannot work beside an agent that is older than 0.8.0" in output
     assert "- db-01 runs 0." in output
     assert (node.sh(query), node.agent_pid(), node.sh("dpkg --audit kagemusha")) == (installed, agent, "")
     node.wait_in_service()

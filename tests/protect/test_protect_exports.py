@@ -102,7 +102,6 @@ def test_export_starts_between_its_mount_and_the_address_and_can_be_repeated(clu
     assert cluster.resource("app-nfs") == {
         "kit": "nfs",
         "depends_on": ["app-filesystem", "files", "unit"],
-        "grace": "90s",
         "exports": [f"{tmp_path}/files 10.0.1.0/24(rw)", f"{tmp_path}/files 10.0.4.7(ro,all_squash)"],
         "state": f"{tmp_path}/mnt/nfs-state",
     }

@@ -55,9 +55,3 @@ def test_further_directory_is_refused_if_a_job_names_it(site):
     table = write_job(site, site.second)
     site.succeed(MIRRORED)
     assert str(table) in site.refuse("protect app --data SECOND")
-
-
-def test_previous_release_is_not_asked_and_its_jobs_are_not_called_checked(site):
-    site.agents.versions_by_node["b"] = "0.7.0"
-    site.agents.refusals["FindJobs"] = "unknown request"
-    assert "the jobs of b have not been checked" in site.succeed(MIRRORED)

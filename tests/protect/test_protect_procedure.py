@@ -65,7 +65,6 @@ class Agents:
     """The responses of the agents of a and b, as a client on a receives them."""
 
     def __init__(self, site):
-        self.versions_by_node = {}
         self.standby_jobs = []
         self._site = site
         self.text, self.owner, self.maintenance, self.records = CONFIG, "a", None, {}
@@ -105,7 +104,6 @@ class Agents:
                 name=name,
                 standing=standing,
                 witness=name in self.witnesses,
-                version=self.versions_by_node.get(name, "0.8.0"),
             )
             for name, standing in self.standings.items()
         ]

@@ -197,7 +197,7 @@ def test_email_of_init_gets_the_faults_that_open_no_incident_but_no_symptom(host
         assert not is_sent(Notice(at=Instant(0), kind=kind, severity=Severity.INFO, text="")), kind
     for kind in (Kind.PEER_LOST, Kind.RESOURCE_FAILED, Kind.FAILOVER_BEGUN):
         assert not is_sent(Notice(at=Instant(0), kind=kind, severity=Severity.ALARM, text="")), kind
-    assert not find_additions({"notify": tomllib.loads(config.text)["notify"]}), "0.7.0 must read the table"
+    assert not find_additions({"notify": tomllib.loads(config.text)["notify"]}), "0.8.0 must read the table"
 
 
 def test_init_without_aws_refuses_notify(
@@ -463,7 +463,7 @@ def test_host_of_an_unsupported_release_is_refused_before_any_change(
     monkeypatch.setattr(inviter, "send_bundle", send_bundle)
     local = make_inviting_node(host)
     result = inviter._invite(Invitation(7400), PROVISIONAL, PEER, local, first_name=PROVISIONAL)
-    assert "older than 0.7.0" in result
+    assert "older than 0.8.0" in result
     assert "run `kage join` again" in result
     send_bundle.assert_not_called()
     assert host.file.read_text() == text

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from agent.api.requests.files import FileRequest
-from agent.readiness.comparison import file_facts, needs
+from agent.readiness.comparison import file_facts
 from agent.readiness.comparison.compared_list import ComparedList, Origin, Treatment
 from agent.readiness.comparison.scope import TREE, Scope
 from agent.readiness.essentials.code import CodeDigests, CodeTree
@@ -72,13 +72,9 @@ async def test_file_of_uses_can_be_copied_although_its_directory_exceeds_the_sur
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("has_older_standby", [False, True])
 @on_loop
-async def test_large_file_is_compared_by_its_contents_unless_a_standby_runs_0_7_0(
-    start_nodes, monkeypatch, has_older_standby
-):
+async def test_large_file_is_compared_by_its_contents(start_nodes, monkeypatch):
     monkeypatch.setattr(file_facts, "MAX_HASHED_BYTES", 4)
-    monkeypatch.setattr(needs, "DECLARED_FILES_VERSION", 8 + has_older_standby)
     async with start_nodes() as nodes:
         for node in "ab":
             nodes.write(node, main="large 1", secret="large 1")
@@ -86,19 +82,18 @@ async def test_large_file_is_compared_by_its_contents_unless_a_standby_runs_0_7_
         for name in ("main", "secret"):  # These are in `compare` and in `uses`.
             nodes.write("a", **{"main": "large 1", name: "large 2"})
             problems = [gap.problem for gap in (await nodes.findings()).values()]
-            assert [f"/app/{name} " in problem for problem in problems] == [True] * (not has_older_standby)
+            assert [f"/app/{name} " in problem for problem in problems] == [True]
 
 
-@pytest.mark.parametrize("hashes_large_files", [False, True])
-def test_large_code_of_the_same_size_differs(tmp_path, monkeypatch, hashes_large_files):
+def test_large_code_of_the_same_size_differs(tmp_path, monkeypatch):
     monkeypatch.setattr(file_facts, "MAX_HASHED_BYTES", 4)
     monkeypatch.setattr(file_facts, "MIN_AGE_S", -1.0)
-    scope = Scope(hashes_large_files=hashes_large_files)
+    scope = Scope()
     digests = []
     for version in "12":
         (tmp_path / version).write_text(f"large {version}")
         os.link(tmp_path / version, tmp_path / "next")  # Both versions keep their inodes.
         archive = (tmp_path / "next").replace(tmp_path / "app.jar")
         total = CodeDigests().total(CodeTree(str(tmp_path)), scope, ())
-        digests.append((total, compute_digest(str(archive), scope)))
-    assert [old != new for old, new in zip(*digests, strict=True)] == [hashes_large_files] * 2
+        digests.append((total, compute_digest(str(archive))))
+    assert [old != new for old, new in zip(*digests, strict=True)] == [True, True]

@@ -11,13 +11,12 @@ from agent.comm import list_digests
 from agent.guided.steps import StepError
 from agent.protect.standbys.settings_comparison import Subject
 from agent.protect.standbys.size import require_comparable
-from agent.readiness.comparison import differences, file_cache, needs, scope, usage
+from agent.readiness.comparison import differences, file_cache, scope, usage
 from agent.readiness.comparison.compared_list import ComparedList
 from agent.readiness.comparison.scope import TREE, LinkResolver, Scope
 from agent.readiness.essentials import code
 from tests.readiness.follow.test_follow_rounds import start_nodes  # noqa: F401 (a fixture)
 from tests.readiness.test_readiness import check_now, only_requested_checks  # noqa: F401 (a fixture)
-from tests.support.in_process_agent import ME, NAME
 from tests.support.waiting import on_loop
 
 
@@ -86,11 +85,9 @@ def test_protect_refuses_too_many_files_unless_a_part_is_accepted(tmp_path, monk
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [7, 8])
 @on_loop
-async def test_owner_lists_only_differing_parts_unless_it_runs_0_7_0(start_nodes, monkeypatch, version):  # noqa: F811
+async def test_owner_lists_only_differing_parts(start_nodes, monkeypatch):  # noqa: F811
     monkeypatch.setattr(list_digests, "ENTRIES_PER_BUCKET", 4)
-    monkeypatch.setattr(needs, "FILE_DIGESTS_VERSION", 16 - version)  # The owner's version is 8.
     async with start_nodes() as nodes:
         for node, agent in (("a", nodes.owner), ("b", nodes.standby)):
             nodes.write(node, **{f"site{number:03}": "1" for number in range(100)})
@@ -101,12 +98,12 @@ async def test_owner_lists_only_differing_parts_unless_it_runs_0_7_0(start_nodes
         async def count(peer, method, *arguments, **options):
             reply = await call(peer, method, *arguments, **options)
             if method.topic.startswith("takeover"):
-                listed.append(len(getattr(reply, "needs", reply).tree_files or ()))
+                listed.append(len(reply.needs.tree_files or ()))
             return reply
 
         monkeypatch.setattr(nodes.standby.rpc, "call", count)
         assert await nodes.findings() == {}
-        assert listed == [0 if version == 8 else 103]
+        assert listed == [0]
         nodes.write("a", site007="2", site008=None, added="1")
         result = await check_now(nodes.standby)
         assert sorted(
@@ -116,9 +113,7 @@ async def test_owner_lists_only_differing_parts_unless_it_runs_0_7_0(start_nodes
             "site007",
             "site008",
         ]
-        assert (listed[-1] < 40) is (version == 8)
-        # A standby of 0.7.0 sends this request.
-        assert len((await call(ME, needs.GET_NEEDS, NAME)).tree_files) == 103
+        assert listed[-1] < 40
         monkeypatch.setattr(differences, "MAX_JUDGED_FILES", 2)
         assert "1 more files differ" in (await check_now(nodes.standby)).why_not
         monkeypatch.setattr(scope, "MAX_FILES", 50)

@@ -36,6 +36,7 @@ DELETED_MESSAGES = {
     "mistake-needs-upgrade",
     "mistake-older-node",
     "note-jobs",
+    "note-jobs-unchecked",
     "note-jobs-without-data",
     "note-prepare-old",
 }

@@ -27,7 +27,9 @@ from agent.readiness.files.disk import read_file
 
 async def main(root):
     paths = [*sorted(root.iterdir()), root / "missing"]
-    scope = Scope([Path(f"{path}:server_id") for path in paths if "accepted" in path.name])
+    # Release 0.8.0 sets this field unless a standby runs 0.7.0.
+    released = {"hashes_large_files": True} if hasattr(Scope, "hashes_large_files") else {}
+    scope = Scope([Path(f"{path}:server_id") for path in paths if "accepted" in path.name], **released)
     facts = HostFacts(None)
     facts.packages = AsyncMock(**{"describe_owner.return_value": ""})
     items = [Same(kind, str(path)) for kind in ("file", "program", "link") for path in paths]

@@ -34,9 +34,9 @@ from tests.released.schema import schema
 # The JSON fields that were added to the topics of the previous release, which ignores them.
 ADDED_FIELDS: dict[str, set[str]] = {}
 # The JSON fields that the previous release sends, but reads only from peers of even earlier releases.
-RETIRED_FIELDS: dict[str, set[str]] = {}
+RETIRED_FIELDS = {"host": {"protocol_version"}, "takeover-changes": {"corrections"}}
 # The topics that the previous release sends only to peers of even earlier releases.
-RETIRED_TOPICS: set[str] = set()
+RETIRED_TOPICS = {"confirm-faults", "takeover-needs"}
 ZLIB_HEADER = b"x"  # No JSON document begins with it.
 
 
@@ -78,14 +78,15 @@ def bodies() -> dict[str, bytes]:
 
 @pytest.mark.parametrize("commit", LATER_RELEASES)
 def test_every_recorded_format_has_a_current_type(commit: str) -> None:
-    assert set(recorded(commit, "formats.json")) <= set(FORMATS)
+    names = {name for name in recorded(commit, "formats.json") if name.split()[0] not in RETIRED_TOPICS}
+    assert names <= set(FORMATS)
 
 
 @pytest.mark.parametrize("commit", LATER_RELEASES)
 def test_formats_keep_their_schemas_and_decode_without_loss(commit: str) -> None:
     for name, recording in recorded(commit, "formats.json").items():
         topic = name.removesuffix(" request").removesuffix(" response")
-        if topic != name and commit != PREVIOUS_RELEASE:
+        if topic != name and (commit != PREVIOUS_RELEASE or topic in RETIRED_TOPICS):
             continue  # No release stores an RPC message.
         retired = [f"object: {field} is gone" for field in RETIRED_FIELDS.get(topic, ())]
         changes = breaking_changes(schema(FORMATS[name]), recording["schema"])

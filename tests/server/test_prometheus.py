@@ -140,7 +140,7 @@ def test_slow_stop_is_a_condition_only_after_its_timeout(
 def test_cluster_metrics_match_status(client: AgentClient) -> None:
     told = families(client)
     about = {"cluster": "garoon", "node": "db-01", "quorum": "none"}
-    assert told["agent_info"].value(**about, version="0.7.0", config_digest="0123456789ab") == 1
+    assert told["agent_info"].value(**about, version="0.8.0", config_digest="0123456789ab") == 1
     assert told["peer_standing"].value(peer="db-02", standing="alive") == 1
     assert sum(told["peer_standing"].samples.values()) == 1
     assert told["path_up"].value(peer="db-02", path="eni-1") == 0

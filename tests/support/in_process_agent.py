@@ -90,7 +90,7 @@ async def make_agent(
         Keyring([KEY]),
         state_dir=home / "state",
         runtime_dir=home / "run",
-        version="0.7.0",
+        version="0.8.0",
         platform=platform,
     )
 

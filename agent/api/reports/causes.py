@@ -53,8 +53,8 @@ class Cause(msgspec.Struct, frozen=True, kw_only=True):
     is_provisional: bool = False
     is_failed_start: bool = False  # A start or a recovery has failed, rather than only a check.
     untried: UntriedSettings | None = None  # Set if the start has used such settings.
-    # What the agent has observed, in its own words. It replaces a log line outside the hosts. Release 0.7.0
-    # sends none, and any value of a cause from that release may contain output.
+    # What the agent has observed, in its own words. It replaces a log line outside the hosts. If it is
+    # None, any value of the cause may contain output.
     reason: str | None = None
     output: str = ""  # The output of the script or check that explains the value `why` or `answer`.
     lines: list[str] = []  # The lines of the application's output that are the evidence for the failure.

@@ -104,8 +104,8 @@ class MirrorDetails(msgspec.Struct, frozen=True, kw_only=True):
     job: JobDetails | None = None
     bitmap: BitmapDetails | None = None  # Reported by the source.
     fast_resync: bool = False  # The value of the mirror's parameter, which has no effect.
-    can_record: bool | None = None  # Only a source of release 0.7.0 reports whether it can record blocks.
-    outdated_server: bool = False  # Only a target of release 0.7.0 reports that it still runs nbdkit.
+    can_record: bool | None = None  # Always None, and kept for scripts.
+    outdated_server: bool = False  # Always false, and kept for scripts.
     attach_ms: int | None = None  # How long the source's planned start waited for the targets, if it did.
     # How much of a new mirror's unused space is identical on all replicas. None once all of it is.
     equalized_percent: float | None = None

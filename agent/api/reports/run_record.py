@@ -19,7 +19,7 @@ class Line(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     text: str
     phrase: dict[str, Any] | None = None
     topic: str = ""  # One of `TOPICS`, for a line that belongs in the plan's overview.
-    later_topic: str = ""  # Release 0.7.0 stores and sends most topics here.
+    later_topic: str = ""  # Release 0.7.0 has stored most topics here.
 
 
 class StepRecord(msgspec.Struct, kw_only=True):

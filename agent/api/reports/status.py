@@ -336,7 +336,7 @@ class HierarchyView(msgspec.Struct, frozen=True, kw_only=True):
     addresses: list[str] = msgspec.field(default_factory=list)
     # The paths to the resources that are in service and have a known port. The owner's come first.
     client_paths: list[ClientPathView] = msgspec.field(default_factory=list)
-    has_new_defaults: bool = False  # Always true, except from an agent of 0.7.0.
+    has_new_defaults: bool = False  # Always true, and kept for scripts.
 
 
 class ArbiterView(msgspec.Struct, frozen=True, kw_only=True):
@@ -401,7 +401,7 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True):
     diagnoses: list[Cause] = []
     aws_setup_command: str = ""  # Empty unless `kage init` has created the cluster on AWS.
     config_text_digest: str = ""  # Unlike `config_digest`, it also covers the comments and the layout.
-    separates_output: bool = False  # Every node keeps its applications' output out of its own sentences.
+    separates_output: bool = False  # Always true. If it is false, `kage support` of 0.8.0 omits free text.
     health: HealthReport | None = None  # None in the response to `GET /v1/status`, which queries no peer.
 
 

@@ -116,8 +116,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     notes: list[str] = []  # the risks that only the owner can see
     images: list[Image] = []  # the container images that the units run
     # The compared entries of `uses` and their files, which are printed and copied only by name.
-    uses: list[str] | msgspec.UnsetType = msgspec.UNSET
-    used_files: dict[str, FileState] | msgspec.UnsetType = msgspec.UNSET
+    uses: list[str] = []
+    used_files: dict[str, FileState] = {}
 
 
 class FileContent(msgspec.Struct, frozen=True, kw_only=True):

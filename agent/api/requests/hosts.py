@@ -141,8 +141,7 @@ class StartPlan(Request, frozen=True, kw_only=True, tag="start-plan"):
     id: Name
     user: str
     command: Protect | Unprotect
-    # Add `--test`. It is not a field of `Protect`, because release 0.7.0 could not read such a run.
-    test: bool | msgspec.UnsetType = msgspec.UNSET
+    test: bool | msgspec.UnsetType = msgspec.UNSET  # Add `--test`.
 
 
 class ConfirmPlan(Request, frozen=True, kw_only=True, tag="confirm-plan"):
@@ -190,7 +189,7 @@ class GuidedRun(msgspec.Struct, frozen=True, kw_only=True):
     disks: dict[str, str] = {}  # The disk that the plan formats on each node.
     record: RunRecord | None = None
     progress_line: Line | None = None
-    later_fields: dict[str, Any] = {}  # The options that an agent of 0.7.0 reports outside `command`.
+    later_fields: dict[str, Any] = {}  # The options that release 0.7.0 has stored outside `command`.
 
 
 class UnitState(msgspec.Struct, frozen=True, kw_only=True):
@@ -266,4 +265,3 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     exit_code: int | None = None  # The result of `Delegate`, or None while its command runs.
     output: str = ""
     runs: list[GuidedRun] = []  # The result of `StartPlan`, `ConfirmPlan` and `ListRuns`.
-    protocol_version: int = 0  # The lowest of the voters, which `kage` of 0.7.0 reads.

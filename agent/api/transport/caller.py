@@ -11,7 +11,7 @@ from urllib.parse import quote, unquote
 
 from agent.api.reports.operation_record import REQUESTER
 from agent.system.text import one_line
-from agent.system.withholding import find_withheld
+from agent.system.withholding import is_withheld
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -58,8 +58,8 @@ def caller_headers() -> dict[str, str]:
     )
     if operation := REQUESTER.get():
         identity[OPERATION_HEADER] = operation
-    if withheld := find_withheld():
-        identity[WITHHOLD_HEADER] = withheld
+    if is_withheld():
+        identity[WITHHOLD_HEADER] = "output"
     return identity | ({"Authorization": f"Bearer {admin_token}"} if admin_token else {})
 
 

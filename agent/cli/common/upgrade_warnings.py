@@ -5,30 +5,18 @@ releases after the oldest supported one. An action applies only to an upgrade th
 warning ends with that upgrade.
 """
 
-import tomllib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.api.reports import StatusReport
-from agent.cli.common.database_directories import find_uncreated_directories
-from agent.cli.common.derived_settings import describe_new_defaults
-from agent.cli.common.left_behind import describe_left_behind
 from agent.config.model import Config
-from agent.core.ids import NodeId
-from agent.core.model import Resource
-from agent.guided.jobs import find_job_changes
 from agent.server.views.upgrade_plan import parse_release
-from agent.system.files import user_paths
-from agent.system.manual import page
 from recovery_kits.contract import Finding
 
 Release = tuple[int, ...]
-
-READD_RULE = Path("/usr/lib/udev/rules.d/66-md-auto-readd.rules")  # It is part of Red Hat's mdadm package.
 
 
 @dataclass(frozen=True)
@@ -71,97 +59,4 @@ def find_upgrade_warnings(config: Config, socket: Path) -> list[Finding]:
     return [found for action in actions if not action.is_due_afterwards for found in action.find(config)]
 
 
-def find_behaviour_changes(
-    config: Config, status: StatusReport, actions: Iterable[RequiredAction]
-) -> Iterator[Finding]:
-    """Yield what release 0.8.0 changes for an unchanged configuration, if its `actions` are yet to come."""
-    if not any(action.release == _V8 and not action.is_due_afterwards for action in actions):
-        return
-    hierarchies = tomllib.loads(config.text).get("hierarchy", {})
-    yield from _finding(
-        (name for name, table in hierarchies.items() if table.get("defaults") != "0.7"),
-        "the key `defaults` loses its effect, so {} will be judged more strictly. A standby is `not ready` "
-        "if it filters the service's port, or lacks a file, an account or an SELinux setting that the "
-        "application uses. Units that do not listen at the virtual IP address raise an alarm. A first "
-        "planned move returns if the address then answers no client, and `follow` copies more files",
-        "run `kage ready` and `kage status` on the owner, and resolve their notes and warnings. Leave "
-        "`defaults` as it is, even if `kage doctor` of 0.7.0 recommends a value, because that release "
-        f'would then kill a unit that stops slowly. See "One behaviour for every hierarchy" in '
-        f"{page('CHANGELOG.md')}",
-    )
-    yield from describe_new_defaults(config)
-    yield from describe_left_behind(config, status)
-    yield from find_job_changes(config, NodeId(status.node))
-    yield from _finding(
-        _of_kit(config, "nfs", lambda server: server.find_writable_export_of_state()),
-        "clients can change the `state` of {} through an export, so its standbys will be `not ready`",
-        "set `state` to a directory outside the exports, which restarts the NFS server",
-    )
-    yield from _finding(
-        config.affinity_ports(),
-        "on AWS, the cluster will be degraded if the security groups block the `peer_port` of {}",
-        "allow that TCP port between the nodes, as the new `kage aws setup` and Terraform module do",
-    )
-    yield from _finding(
-        _of_kit(config, "mirror", lambda mirror: mirror.fast_resync),
-        "fast_resync loses its effect, so {} will resync whole chunks if its bitmap is coarse. The package "
-        "refuses to install while the writes for an absent target are being recorded",
-        "upgrade while `kage mirror status` shows every replica in sync. To keep resyncs short, convert a "
-        f'coarse bitmap; see "Shorten resyncs" in {page("docs/how-to/operate-a-mirror.md")}',
-    )
-
-
-def _finding(tags: Iterable[str], problem: str, remedy: str) -> Iterator[Finding]:
-    """Yield one finding whose `problem` names all `tags` in place of "{}", or none if there are no tags."""
-    if names := ", ".join(tags):
-        yield Finding(problem.format(names), remedy, note=True)
-
-
-def _resources(config: Config, matches: Callable[[Resource], bool]) -> list[str]:
-    """Return the tags of the hierarchies' resources that match."""
-    return [item.tag for spec in config.cluster.hierarchies for item in spec.resources if matches(item)]
-
-
-def _of_kit(config: Config, kit: str, matches: Callable[[Any], object]) -> list[str]:
-    """Return the tags of the hierarchies' resources of `kit` whose parameters match on some node."""
-    return _resources(
-        config,
-        lambda item: item.kit == kit and any(map(matches, config.resources[item.tag].parameters.values())),
-    )
-
-
-def _readded_replicas(config: Config) -> Iterator[Finding]:
-    return _finding(
-        _resources(config, lambda resource: resource.kit == "mirror" and READD_RULE.exists()),
-        "udev may have added a replica of {} that an earlier release then took for in sync",
-        "run `kage mirror verify TAG`",
-    )
-
-
-def _linked_exports(config: Config) -> Iterator[Finding]:
-    def is_linked(parameters: Any) -> bool:
-        try:
-            for path in (parameters.state, *(export.path for export in parameters.each_export())):
-                user_paths.resolve(Path(path))
-        except PermissionError:
-            return True
-        return False
-
-    return _finding(
-        _of_kit(config, "nfs", is_linked),
-        "{} will no longer start, because a symbolic link that is not root's leads to one of its directories",
-        "name the real directory, or run `chown -h root LINK`",
-    )
-
-
-_V8 = (0, 8, 0)
-
-REQUIRED_ACTIONS = (
-    RequiredAction(
-        _V8,
-        "A database whose socket, PID file or statistics are in a directory that its user cannot create",
-        find_uncreated_directories,
-    ),
-    RequiredAction(_V8, "An NFS export behind a symbolic link that is not root's", _linked_exports),
-    RequiredAction(_V8, "A mirror on RHEL or a derivative", _readded_replicas, is_due_afterwards=True),
-)
+REQUIRED_ACTIONS: tuple[RequiredAction, ...] = ()

@@ -8,8 +8,7 @@ from pathlib import Path
 from agent import version
 from agent.api.client import AgentClient
 from agent.api.reports import ConfigReport, StatusReport, UpgradeStep
-from agent.cli.common.derived_settings import DERIVING_RELEASE, list_keys_for_downgrade
-from agent.cli.common.upgrade_warnings import crossed_actions, find_behaviour_changes
+from agent.cli.common.upgrade_warnings import crossed_actions
 from agent.config.additions import RELEASED_VERSIONS, find_additions
 from agent.config.errors import ConfigError
 from agent.config.load import parse
@@ -37,7 +36,6 @@ def show_plan(options: Namespace) -> int:
     refusal = explain_refusal(status, package)
     warnings = [
         *_downgrade_warnings(active, package),
-        *_keys_to_add(status, active, package),
         *_upgrade_warnings(status, active, package),
     ]
     steps = list(upgrade_steps(status, package))
@@ -69,20 +67,8 @@ def _downgrade_warnings(active: ConfigReport, package: str) -> list[str]:
     return [*warnings, advice] if warnings else []
 
 
-def _keys_to_add(status: StatusReport, active: ConfigReport, package: str) -> list[str]:
-    """Return the defaults that the release of `package` lacks, if a node would be downgraded to it."""
-    newest = max(parse_release(node.version) for node in status.nodes)
-    if not () < package_release(package) < DERIVING_RELEASE <= newest:
-        return []
-    try:
-        config = parse(active.text, Path(active.source), kits(), None)
-    except ConfigError:  # The text may be masked.
-        return ["The keys to add before downgrading cannot be listed. Run this command as root."]
-    return [f"Add before downgrading: {key}" for key in list_keys_for_downgrade(config)]
-
-
 def _upgrade_warnings(status: StatusReport, active: ConfigReport, package: str) -> list[str]:
-    """Return the required actions and the changes of behaviour of an upgrade, or why they are unknown."""
+    """Return the required actions of an upgrade, or why they are unknown."""
     target, lines = package_release(package), list[str]()
     if target[:2] > parse_release(version())[:2]:
         lines.append(
@@ -105,8 +91,6 @@ def _upgrade_warnings(status: StatusReport, active: ConfigReport, package: str) 
             *lines,
             "The required actions cannot be checked. Run this command as root on the newest node.",
         ]
-    for finding in find_behaviour_changes(config, status, actions):
-        lines.append(f"Changed behaviour: {_describe(finding)}")
     for action in sorted(actions, key=lambda action: action.is_due_afterwards):
         when = "After every node has" if action.is_due_afterwards else "Before you install"
         heading = f"{when} {format_release(action.release)}"

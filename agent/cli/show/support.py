@@ -24,7 +24,7 @@ from typing import BinaryIO
 from agent import version
 from agent.api.reports import SupportReport
 from agent.cli.show.redaction import make_redactor, redact_file
-from agent.cli.show.withheld_output import choose_withheld, find_log_start, withhold_output
+from agent.cli.show.withheld_output import find_log_start, withhold_output
 from agent.config.load import MAX_BYTES
 from agent.reconfig.active import SavedConfigDamagedError, read_saved_config
 from agent.storage.journal import FILE_BYTES, MAX_FILES
@@ -128,7 +128,7 @@ async def _collect_all(options: Namespace) -> tuple[dict[str, str], dict[str, st
     Return the collected texts by file name, the reasons for the missing files, and the redactor for both.
     """
     disk = BlockingRunner("the disk", timeout_s=COLLECT_TIMEOUT_S, max_pending=2 * MAX_FILES)
-    withheld = "" if options.include_output else await asyncio.to_thread(choose_withheld, options.socket)
+    withheld = "" if options.include_output else "output"
     collectors = dict(_collectors(options, disk, withheld))
     results = await asyncio.gather(*(_collect(collect) for collect in collectors.values()))
     parts = {name: text for name, (text, error) in zip(collectors, results, strict=True) if not error}

@@ -1,6 +1,6 @@
 """Removes the output of applications, scripts and checks from the logs and documents of a support bundle.
 
-Invariant: a text that release 0.7.0 or earlier may have written is omitted, or reduced to what a guest sees,
+Invariant: a text that release 0.7.0 or earlier has stored is omitted, or reduced to what a guest sees,
 because that release does not separate such output from its own sentences.
 """
 
@@ -11,28 +11,16 @@ from typing import Any
 
 import msgspec
 
-from agent.api.client import AgentClient
-from agent.api.errors import ApiError
 from agent.api.guest_view import filter_journal
 from agent.core.text.output import drop_output
 from agent.decoding import decode_json
 from agent.storage.notice_log import MAX_NOTICES, read_notice_file
 from agent.system.log import OUTPUT_MARK
-from agent.system.withholding import Withheld
 
 OMITTED = "(output omitted)"
 _JOURNAL_PREFIX = re.compile(r"\S+ \S+ [^\s:]+: ")  # The time, the host and the program.
 # The parts of a traceback that consist of the product's code. The message of an exception may quote output.
 _TRACEBACK = re.compile(r'[\s|]*(?:Traceback .*|File ".*", line \d+.*|[\w.]+(?:Error|Exception|Failed)\b)')
-
-
-def choose_withheld(socket: Path) -> Withheld:
-    """Return what the reports of the agent at `socket` must omit. Performs blocking I/O."""
-    try:
-        is_separate = AgentClient(socket).status().separates_output
-    except ApiError:
-        return Withheld.FREE_TEXT
-    return Withheld.OUTPUT if is_separate else Withheld.FREE_TEXT
 
 
 def find_log_start(events_file: Path) -> float | None:

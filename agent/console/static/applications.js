@@ -129,7 +129,7 @@ const Opener = ({ model, kind = "btn", disabled, label, name, ...dialog }) => ht
 
 /** Return the properties of a button that opens the form of a run with its entries. */
 function reopener(model, run, isBusy) {
-  const command = { ...run.command, ...run.later_fields }; // An agent of 0.7.0 reports some options in `later_fields`.
+  const command = { ...run.command, ...run.later_fields }; // Release 0.7.0 has stored some options in `later_fields`.
   return { model, node: run.node, command, disabled: isBusy, Box: run.is_test ? TestForm : command.verb === "protect" ? ProtectForm : UnprotectForm };
 }
 

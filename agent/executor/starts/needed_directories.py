@@ -19,20 +19,15 @@ VOLATILE = Path("/run")  # A reboot empties this directory.
 _WRITE_TEST = 'if test -w "$1" && test -x "$1"; then echo yes; fi'
 
 
-async def find_uncreated(
-    run: Run, directories: Collection[NeededDirectory], *, assumed_missing: Collection[NeededDirectory] = ()
-) -> list[NeededDirectory]:
+async def find_uncreated(run: Run, directories: Collection[NeededDirectory]) -> list[NeededDirectory]:
     """Return the directories that are missing now or after a reboot, and that their user cannot create.
 
-    Those in `assumed_missing` count as present only if tmpfiles.d has them. May raise CommandFailed, OSError,
-    or KeyError for an unknown user.
+    May raise CommandFailed, OSError, or KeyError for an unknown user.
     """
     declared = await asyncio.to_thread(tmpfiles.list_directories) if directories else set()
     uncreated = []
     for directory in directories:
-        parent = await asyncio.to_thread(
-            _find_lasting_parent, directory.path, declared, is_missing=directory in assumed_missing
-        )
+        parent = await asyncio.to_thread(_find_lasting_parent, directory.path, declared)
         if parent is not None:
             switch = await asyncio.to_thread(as_user, directory.user)
             if not await read_output(run, *switch, "sh", "-c", _WRITE_TEST, "sh", str(parent)):
@@ -40,13 +35,13 @@ async def find_uncreated(
     return uncreated
 
 
-def _find_lasting_parent(name: str, declared: Collection[Path], *, is_missing: bool) -> Path | None:
+def _find_lasting_parent(name: str, declared: Collection[Path]) -> Path | None:
     """Return the nearest parent of a directory that outlasts a reboot, or None if the directory does."""
     real = Path(os.path.realpath(name))
     lasting = next(
         path
         for path in (real, *real.parents)
         if os.path.isdir(path)  # noqa: PTH112 (it never raises)
-        and (path in declared or not (VOLATILE in path.parents or (is_missing and path == real)))
+        and (path in declared or VOLATILE not in path.parents)
     )
     return None if lasting == real else lasting

@@ -9,13 +9,10 @@ import asyncio
 from collections.abc import Sequence
 from typing import cast
 
-from msgspec.structs import replace
-
 from agent.api.requests.hosts import (
     TIMEOUT_S,
     HostReport,
     HostRequest,
-    Inspect,
     ListRuns,
     Prepare,
     Retire,
@@ -41,12 +38,9 @@ class HostService:
         context.rpc.register(HOST, self._handle)
 
     async def submit(self, node: NodeId, request: HostRequest) -> HostReport:
-        """Have `node` execute a request. An inspection of this node also has the protocol version."""
+        """Have `node` execute a request."""
         if node == self._context.me:
-            report = await self._handle(request)
-            if not isinstance(request, Inspect):
-                return report
-            return replace(report, protocol_version=self._context.protocol_version)
+            return await self._handle(request)
         if node not in self._context.peers:
             return HostReport(error=f"{node} is not a voting node", hint="`kage node list` lists the nodes")
         try:

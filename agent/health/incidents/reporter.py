@@ -116,8 +116,6 @@ class IncidentReporter:
                 await self._history.refresh()  # A peer may have made the announcement a moment ago.
                 await self._update(tracker, evidence)
             announcements = tracker.due()
-            if self._notices.has_older_peer():  # The status may have quoted that peer.
-                announcements = [replace(item, separates_output=False) for item in announcements]
             for announcement in announcements:
                 tracker.enter(self._context.me, announcement)
             await self._save()

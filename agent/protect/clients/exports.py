@@ -28,8 +28,6 @@ from recovery_kits.nfs.parameters import NfsExport, NfsParameters
 from recovery_kits.nfs.validation import DISABLE_COMMAND, HOST_UNITS
 
 HOST_EXPORTS, SERVER_UNIT = Path("/etc/exports"), HOST_UNITS[0]
-# After a long outage, a client may retry only once a minute. The period ends when all clients are back.
-GRACE = "90s"  # This is the kit's default, but release 0.7.0 needs the key.
 _EDIT_HINT = "change the exports with `kage config edit`"
 
 
@@ -72,7 +70,7 @@ class Exports:
             if cluster.resources("ip", of=name):  # Other units may depend on an address.
                 service_tags = self._find_address_dependencies()
             keys = {"kit": "nfs", "depends_on": list(dict.fromkeys([*self._mounts, *service_tags]))}
-            keys |= {"exports": self._missing, "state": str(self._state), "grace": GRACE}
+            keys |= {"exports": self._missing, "state": str(self._state)}
             comment = "Exports replicated directories from the active node. /etc/exports is not read."
             self.tables = tables.resource_table(name, self.tags[0], comment, keys)
 

@@ -183,7 +183,7 @@ class Growth[C: BaseCluster]:
         preflight.require_working(cluster, application, cluster.me)
         usages = {path: measure(Path(path)) for path in application.paths}
         notes = preflight.require_movable_data(application, usages, reports)
-        notes += jobs.require_guarded_jobs(cluster, application, list(reports))
+        jobs.require_guarded_jobs(cluster, application, list(reports))
         notes += jobs.describe_other_jobs(cluster, application)
         notes += require_plausible_source(cluster, name, application.paths, self._standbys)
         notes += advice.describe_data_packages(list(map(Path, application.paths)), application.uses)

@@ -16,18 +16,14 @@ from agent.protect.inspection.application import Application
 from agent.protect.inspection.engines import ENGINES
 from agent.readiness.jobs.finder import describe_problem, describe_remedy
 from agent.readiness.jobs.trace import Subject
-from agent.server.views.upgrade_plan import parse_release
-from agent.system.manual import page
 from agent.terminal.sentences import Sentence
 
-FIRST_RELEASE = (0, 8, 0)  # An earlier agent can neither answer nor relay `FindJobs`.
 
-
-def require_guarded_jobs(cluster: Cluster, application: Application, nodes: Sequence[str]) -> list[str]:
-    """Raise StepError if a job on one of `nodes` names the data that will move. Return the notes."""
+def require_guarded_jobs(cluster: Cluster, application: Application, nodes: Sequence[str]) -> None:
+    """Raise StepError if a job on one of `nodes` names the data that will move."""
     subject = _describe_subject(cluster, application)
     if not subject.directories:
-        return []
+        return
     table = cluster.hierarchy(application.name) or {}
     request = FindJobs(
         hierarchy=subject.name,
@@ -36,19 +32,9 @@ def require_guarded_jobs(cluster: Cluster, application: Application, nodes: Sequ
         managed=list(subject.units),
         accepted=list(map(str, [*table.get("may_differ", ()), *cluster.options.accept])),
     )
-    current = {
-        node.name for node in cluster.client.status().nodes if parse_release(node.version) >= FIRST_RELEASE
-    }
-    examined = [node for node in nodes if node == cluster.me or {node, cluster.me} <= current]
-    found = {node: cluster.change_host(node, request).jobs for node in examined}
+    found = {node: cluster.change_host(node, request).jobs for node in nodes}
     if any(found.values()):
         raise _refuse(found)
-    if skipped := [node for node in nodes if node not in examined]:
-        manual = page("docs/how-to/run-jobs.md")
-        return [
-            Sentence(message("note-jobs-unchecked", nodes=skipped, paths=request.directories, page=manual))
-        ]
-    return []
 
 
 def describe_other_jobs(cluster: Cluster, application: Application) -> list[str]:

@@ -99,7 +99,7 @@ class DifferenceFinder:
         values = await self._facts.fingerprints(
             (fact.item() for fact in needs.fingerprints if fact.kind in KINDS), self._needs.scope(name)
         )
-        for fact in needs.current_fingerprints():
+        for fact in needs.fingerprints:
             # A newer agent may send unknown kinds.
             value = values.get(fact.item()) if fact.kind in KINDS else None
             may_move = "files" in arriving.get(fact.about, ()) and not fact.stays
@@ -142,7 +142,7 @@ class DifferenceFinder:
         mismatches: Sequence[tuple[Fingerprint, str]],
     ) -> dict[str, Change]:
         """Record the files on which the nodes agree, and return the cause of each difference that has one."""
-        files = {fact.name: fact.value for fact in needs.current_fingerprints() if fact.kind == "file"}
+        files = {fact.name: fact.value for fact in needs.fingerprints if fact.kind == "file"}
         files |= needs.tree_files or {}
         differing = [
             path

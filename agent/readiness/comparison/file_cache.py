@@ -29,9 +29,7 @@ class FileCache[T]:
             self._values.pop(path, None)
             return self._read(path, scope)
         identity = status.st_dev, status.st_ino, status.st_size, status.st_ctime_ns
-        stamp = hash(
-            (identity, find_owner_names(status), frozenset(scope.settings(path)), scope.hashes_large_files)
-        )
+        stamp = hash((identity, find_owner_names(status), frozenset(scope.settings(path))))
         if (cached := self._values.get(path)) is not None and cached[0] == stamp:
             return cached[1]
         is_settled = time.time() - status.st_ctime > MIN_AGE_S

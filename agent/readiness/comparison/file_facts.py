@@ -25,7 +25,7 @@ from pathlib import Path
 from agent.readiness.comparison.scope import Scope
 from agent.system.files import user_paths
 
-MAX_HASHED_BYTES = 64 * 1024 * 1024  # The history has only the size of a larger file, and so has 0.7.0.
+MAX_HASHED_BYTES = 64 * 1024 * 1024  # The history has only the size of a larger file.
 MAX_HEAD_BYTES = 1024 * 1024
 NO_EXCLUSIONS = Scope()
 MIN_AGE_S = 3.0  # A second change within one tick of the clock could keep a file's status change time.
@@ -50,7 +50,7 @@ class Detail(Enum):
     USER = auto()  # the name, or the number if it has none
     GROUP = auto()
     WHOLE_DIGEST = auto()  # of the contents, whatever their size
-    SHARED_DIGEST = auto()  # of the contents without the settings that may differ, or see `is_sized`
+    SHARED_DIGEST = auto()  # of the contents without the settings that may differ
     OWNED_DIGEST = auto()  # of the user, the group, the mode, and those contents or a large size
 
 
@@ -69,7 +69,6 @@ class FileFacts:
     head: bytes = field(default=b"", repr=False)  # the first `MAX_HEAD_BYTES`, which may hold a secret
     settings: Collection[str] = ()  # the names of the settings that may differ
     details: Mapping[Detail, str] = field(default_factory=dict, repr=False)
-    is_sized: bool = False  # The file is compared by its size.
 
 
 def read_facts(
@@ -137,8 +136,7 @@ def _read_open_file(descriptor: int, path: str, scope: Scope, details: Collectio
             break
     content = bytes(start)
     digests = _hash_contents(chain([content], chunks), status, path, scope, details=details)
-    is_large = status.st_size > MAX_HASHED_BYTES
-    if is_large and scope.hashes_large_files and Detail.SHARED_DIGEST in details:
+    if status.st_size > MAX_HASHED_BYTES and Detail.SHARED_DIGEST in details:
         digests[Detail.SHARED_DIGEST] = _hash_large_file(descriptor, status)
     return FileFacts(
         FileKind.REGULAR,
@@ -148,7 +146,6 @@ def _read_open_file(descriptor: int, path: str, scope: Scope, details: Collectio
         head=content[:MAX_HEAD_BYTES],
         settings=scope.settings(path),
         details=_describe_owner(status, details) | digests,
-        is_sized=is_large and not scope.hashes_large_files,
     )
 
 

@@ -53,7 +53,7 @@ def tree_fingerprint(facts: FileFacts) -> str:
     """Return the fingerprint of an entry of a compared directory. It needs `Detail.SHARED_DIGEST`."""
     if facts.kind is not FileKind.REGULAR:
         return link_fingerprint(facts)
-    return f"{facts.size} bytes" if facts.is_sized else CONTENTS + facts.details[Detail.SHARED_DIGEST][:12]
+    return CONTENTS + facts.details[Detail.SHARED_DIGEST][:12]
 
 
 def link_fingerprint(facts: FileFacts) -> str:
@@ -76,7 +76,7 @@ def code_digest(facts: FileFacts) -> str | None:
     """Return the digest of a file of code, or None for another entry. It needs `Detail.SHARED_DIGEST`."""
     if facts.kind is not FileKind.REGULAR:
         return None
-    return f"{facts.size} bytes" if facts.is_sized else facts.details[Detail.SHARED_DIGEST][:16]
+    return facts.details[Detail.SHARED_DIGEST][:16]
 
 
 def list_certificates(facts: FileFacts) -> list[Certificate]:

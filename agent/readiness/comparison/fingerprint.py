@@ -78,7 +78,7 @@ class HostFacts:
 
     async def _fingerprint(self, item: Same, scope: Scope) -> str:
         if item.kind == "program":
-            return await self._program_fingerprint(item.name, scope)
+            return await self._program_fingerprint(item.name)
         if item.kind == "locale":
             locales = await read_output(self._run, "locale", "--all-locales")
             installed = map(_normalize_locale, locales.split())
@@ -94,13 +94,13 @@ class HostFacts:
         }[item.kind]
         return await self._in_thread(lambda: compute(item.name))
 
-    async def _program_fingerprint(self, path: str, scope: Scope) -> str:
+    async def _program_fingerprint(self, path: str) -> str:
         """Return the package name and version of a program, or its file fingerprint if no package owns it."""
         if not await self._in_thread(Path(path).is_file):
             return ABSENT
         await self.packages.refresh()
         package = await self.packages.describe_owner(path)
-        return package or await self._in_thread(lambda: _file_fingerprint(path, scope.without_exclusions()))
+        return package or await self._in_thread(lambda: _file_fingerprint(path))
 
 
 def _normalize_locale(name: str) -> str:

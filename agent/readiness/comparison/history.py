@@ -27,7 +27,6 @@ from agent.comm import list_digests
 from agent.comm.rpc import Method, PeerRpc, compressed, json_of
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.node import Node
-from agent.core.protocol_version import FILE_DIGESTS_VERSION
 from agent.readiness.comparison.file_cache import FileCache
 from agent.readiness.comparison.file_facts import Detail, FileKind, read_facts
 from agent.readiness.comparison.file_rules import version_digest
@@ -40,7 +39,7 @@ from agent.system.files.atomic_file import replace_file
 
 DIRECTORY = "file-history"  # in the state directory
 MAX_RECORDS = 2 * MAX_FILES
-PATHS_PER_REQUEST = 4_000  # An owner of 0.7.0 ignores any further ones.
+PATHS_PER_REQUEST = 4_000
 TAKEOVER_DELAY_S = 3.0  # The history of a new owner is written after the start has had the disk to itself.
 _MAX_MESSAGE_BYTES = 8 << 20
 
@@ -171,7 +170,7 @@ class FileHistory:
 
     async def _select_unsettled(self, owner: NodeId, name: HierarchyId, ours: dict[str, Side]) -> list[str]:
         """Return the paths of `ours`, but of a long list only those whose exchange could have a result."""
-        if len(ours) <= PATHS_PER_REQUEST or self._node.state.peers[owner].vocabulary < FILE_DIGESTS_VERSION:
+        if len(ours) <= PATHS_PER_REQUEST:
             return list(ours)
         buckets = await self._disk.run(partial(list_digests.digest_buckets, ours))
         reply = await self._rpc.call(owner, FIND_DIFFERING, (name, buckets))

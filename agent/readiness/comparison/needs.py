@@ -14,10 +14,8 @@ import msgspec
 
 from agent.comm import list_digests
 from agent.comm.rpc import Method, PeerRpc, compressed, json_of
-from agent.core.enums import PeerStanding
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.node import Node
-from agent.core.protocol_version import DECLARED_FILES_VERSION, FILE_DIGESTS_VERSION
 from agent.decoding import convert
 from agent.executor.starts.takeover import KIT_TIMEOUT_S, Expectations, TakeoverVerifier
 from agent.readiness.comparison.compared_list import ComparedList, Treatment
@@ -66,21 +64,13 @@ class OwnerNeeds(msgspec.Struct, frozen=True, omit_defaults=True):
     superseded: list[str] = msgspec.field(default_factory=list)
     links: list[DeployedLink] = msgspec.field(default_factory=list)
     selinux: str = ""  # the digest of the SELinux settings
-    # An owner of 0.7.0 sends certificates by an earlier rule in `fingerprints`, and their true values here.
-    # A standby of 0.7.0 applies that earlier rule itself if this is None, so an owner sends an empty list.
-    corrections: list[Fingerprint] | None = None
     copies: Copies | None = None  # None if no directory was listed
-    # These are not among the `expectations`, for which a standby of 0.7.0 would prevent a return.
+    # These are not among the `expectations`, which prevent a return.
     hazards: list[Hazard] = msgspec.field(default_factory=list)
     storage: dict[str, str] = msgspec.field(default_factory=dict)  # what a standby must see, by filesystem
     # The entries that the owner's units and packages declare. They count like those of `compare`.
     declared: list[str] = msgspec.field(default_factory=list)
-    hashes_large_files: bool = False  # See `Scope`.
-
-    def current_fingerprints(self) -> list[Fingerprint]:
-        """Return `fingerprints` with the corrections applied."""
-        corrected = {(fact.about, fact.kind, fact.name): fact for fact in self.corrections or ()}
-        return [corrected.get((fact.about, fact.kind, fact.name), fact) for fact in self.fingerprints]
+    hashes_large_files: bool = False  # Always true. Otherwise, a standby of 0.8.0 compares only their sizes.
 
 
 class ChangesRequest(msgspec.Struct, frozen=True):
@@ -103,8 +93,6 @@ GET_CHANGES = Method(
     compressed(json_of(Changes), 64 << 20, is_bulky=True),
     NEEDS_TIMEOUT_S,
 )
-# The request is the name of a hierarchy. The response lists all files, which a node of 0.7.0 requires.
-GET_NEEDS = Method("takeover-needs", json_of(str), json_of(OwnerNeeds), NEEDS_TIMEOUT_S)
 
 
 class NeedsCollector:
@@ -130,7 +118,6 @@ class NeedsCollector:
         self._files = files
         self._run = run
         self._declared = dict[HierarchyId, list[Path]]()
-        self._hashes_large_files = dict[str, bool]()  # The owner decides this.
         self._facts = facts
         self._verifier = verifier
         self._unverified_paths = unverified_paths
@@ -149,7 +136,6 @@ class NeedsCollector:
         self.identify_storage: Callable[[HierarchyId], Awaitable[dict[str, str]]] = lambda _: asyncio.sleep(
             0, {}
         )
-        rpc.register(GET_NEEDS, self._handle_needs_request)
         rpc.register(GET_CHANGES, self._handle_changes_request)
 
     def tags(self, name: str) -> list[Tag]:
@@ -171,7 +157,7 @@ class NeedsCollector:
     def scope(self, name: str) -> Scope:
         """Return what the comparison of a hierarchy's files excludes."""
         moving = list(list_moving_directories(self._kits().values()))
-        return Scope(self._may_differ(HierarchyId(name)), moving, self._hashes_large_files.get(name, False))
+        return Scope(self._may_differ(HierarchyId(name)), moving)
 
     def compared(self, name: HierarchyId) -> ComparedList:
         """Return the list of compared files, with what the owner's units declared at the last check."""
@@ -187,7 +173,6 @@ class NeedsCollector:
 
     def record_declared(self, name: HierarchyId, needs: OwnerNeeds) -> None:
         """Record on a standby what the owner compares. The standby's own units may declare other entries."""
-        self._hashes_large_files[name] = needs.hashes_large_files
         self._declared[name] = list(map(Path, needs.declared))
 
     def trees(self, name: HierarchyId) -> list[Path]:
@@ -240,9 +225,6 @@ class NeedsCollector:
 
         The owner lists only those files of `trees` whose digests differ from this node's.
         """
-        peer = self._node.state.peers.get(owner)
-        if peer is None or peer.vocabulary < FILE_DIGESTS_VERSION:
-            return await self._rpc.call(owner, GET_NEEDS, name)
         ours = dict[str, str]()
         with suppress(OSError):  # The owner then lists all files, and their comparison reports the error.
             if trees := self.trees(name):
@@ -257,15 +239,15 @@ class NeedsCollector:
         return msgspec.structs.replace(changes.needs, tree_files=theirs)
 
     async def _handle_changes_request(self, request: ChangesRequest) -> Changes:
-        needs = await self._handle_needs_request(request.hierarchy)
+        needs = await self._describe_needs(request.hierarchy)
         if (files := needs.tree_files) is None:
             return Changes(needs, [])
         differing = await asyncio.to_thread(list_digests.find_differing, files, request.buckets)
         listed = await asyncio.to_thread(list_digests.select_buckets, files, differing, len(request.buckets))
         return Changes(msgspec.structs.replace(needs, tree_files=listed), differing)
 
-    async def _handle_needs_request(self, name: str) -> OwnerNeeds:
-        """Handle a standby's request for everything that it needs to take over the hierarchy `name`."""
+    async def _describe_needs(self, name: str) -> OwnerNeeds:
+        """Return everything that a standby needs to take over the hierarchy `name`."""
         hierarchy = HierarchyId(name)
         needs, hazards, storage = await asyncio.gather(
             self._collect(name),
@@ -282,7 +264,6 @@ class NeedsCollector:
             [tag for tag in self.tags(name) if tag in kits],
             self._unverified_paths(hierarchy),
         )
-        self._hashes_large_files[name] = not self._has_older_standby(hierarchy)
         doubts, results = await asyncio.gather(
             self._renew_declared(hierarchy),
             asyncio.gather(*(self._verifier.collect(cluster, kits, tag, unverified) for tag in tags)),
@@ -336,16 +317,15 @@ class NeedsCollector:
             superseded,
             links,
             selinux,
-            corrections=[],
             copies=copies,
-            hashes_large_files=scope.hashes_large_files,
+            hashes_large_files=True,
             declared=list(map(str, self._declared.get(hierarchy, ()))),
         )
 
     async def _renew_declared(self, name: HierarchyId) -> list[Finding]:
         """Find the entries that a hierarchy's units declare. Keep the previous ones if that fails."""
         units = self.units(name)
-        if not units or self._has_older_standby(name):
+        if not units:
             self._declared.pop(name, None)
             return []
         try:
@@ -358,16 +338,6 @@ class NeedsCollector:
             # An inconclusive check would prevent a return, although the previous entries are compared.
             return [Finding(problem, "", note=True) if self._declared.get(name) else doubt(problem)]
         return []
-
-    def _has_older_standby(self, name: HierarchyId) -> bool:
-        """Return whether a live standby would list only the directories in `compare`, as in 0.7.0."""
-        state = self._node.state
-        nodes = [node for spec in state.cluster.hierarchies if spec.name == name for node in spec.nodes]
-        return any(
-            peer.standing is PeerStanding.ALIVE and peer.vocabulary < DECLARED_FILES_VERSION
-            for node, peer in state.peers.items()
-            if node in nodes
-        )
 
     async def _find_deployment(self, name: HierarchyId, settings: Sequence[str], scope: Scope) -> Deployment:
         """Resolve the links that a hierarchy's units and settings name. May raise OSError."""

@@ -58,7 +58,6 @@ class Scope:
 
     may_differ: Sequence[Path] = ()  # Each entry is PATH or PATH:SETTING.
     moving: Sequence[Path] = ()  # the directories whose contents follow the service
-    hashes_large_files: bool = False  # A node of 0.7.0 compares a large file by its size instead.
 
     def accepts(self, path: str) -> bool:
         """Return whether the operator has accepted every difference in a file."""
@@ -74,10 +73,6 @@ class Scope:
     @cached_property
     def _moving_prefixes(self) -> tuple[str, ...]:
         return tuple(_as_prefix(path) for root in self.moving for path in (root, resolve(root)))
-
-    def without_exclusions(self) -> Scope:
-        """Return the scope for code, in which no line may differ."""
-        return Scope(hashes_large_files=self.hashes_large_files)
 
     def shared_part(self, path: str, content: bytes) -> bytes:
         """Return the contents of a file without the lines of the settings that may differ."""

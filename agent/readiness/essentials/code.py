@@ -126,20 +126,20 @@ class CodeDigests:
     def total(self, tree: CodeTree, scope: Scope, packaged: Collection[str]) -> str:
         """Return one digest of all code in a directory, except the `packaged` files."""
         files = _list_code(tree, scope, packaged)
-        hasher = hashlib.sha256(bytes(scope.hashes_large_files))
+        hasher = hashlib.sha256()
         for file in files:
             hasher.update(repr(file).encode())
         stamp = hasher.digest()
         if self._totals.get(tree, (b"", ""))[0] != stamp:
             if len(self._totals) >= MAX_CACHED_TREES:
                 self._totals.clear()
-            self._totals[tree] = stamp, hashlib.sha256(repr(_hash_files(files, scope)).encode()).hexdigest()
+            self._totals[tree] = stamp, hashlib.sha256(repr(_hash_files(files)).encode()).hexdigest()
         return self._totals[tree][1]
 
     @staticmethod
     def by_file(tree: CodeTree, scope: Scope, packaged: Collection[str]) -> dict[str, str]:
         """Return the digest of each file that `total` covers."""
-        return _hash_files(_list_code(tree, scope, packaged), scope)
+        return _hash_files(_list_code(tree, scope, packaged))
 
 
 def _list_code(tree: CodeTree, scope: Scope, packaged: Collection[str]) -> list[_CodeFile]:
@@ -187,11 +187,12 @@ def _is_generated(directory: Path, root: str) -> bool:
     return directory.with_name(f"{name}.war").exists()  # A servlet container unpacks the archive.
 
 
-def _hash_files(files: Collection[_CodeFile], scope: Scope) -> dict[str, str]:
+def _hash_files(files: Collection[_CodeFile]) -> dict[str, str]:
     if sum(file.size for file in files if file.size <= MAX_HASHED_BYTES) > MAX_TOTAL_BYTES:
         raise OSError(errno.E2BIG, f"it has more than {MAX_TOTAL_BYTES >> 30} GiB of code")
-    whole = scope.without_exclusions()
-    digests = {file.path: code_digest(read_facts(file.path, whole, [Detail.SHARED_DIGEST])) for file in files}
+    digests = {
+        file.path: code_digest(read_facts(file.path, details=[Detail.SHARED_DIGEST])) for file in files
+    }
     return {path: digest for path, digest in digests.items() if digest is not None}
 
 

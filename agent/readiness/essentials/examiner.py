@@ -187,7 +187,7 @@ def _find_suspects(subject: Subject) -> tuple[list[Suspect], dict[str, str]]:
             inaccessible.add(need.path)
         with suppress(FileNotFoundError, PermissionError):
             if needs_digest:
-                digests[need.path] = compute_digest(need.path, subject.scope)
+                digests[need.path] = compute_digest(need.path)
                 hashed_state += need.source is Source.WRITTEN
             suspects.append(Suspect(need, fault))
     return suspects, digests

@@ -34,7 +34,7 @@ class Inspection(NamedTuple):
 
 
 class Learned(msgspec.Struct, frozen=True, kw_only=True):
-    """The inspections of all units of a hierarchy. An owner of 0.7.0 sends none."""
+    """The inspections of all units of a hierarchy."""
 
     opened: list[str] = []
     mapped: list[str] = []

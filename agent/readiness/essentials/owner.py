@@ -1,4 +1,4 @@
-"""The owner's side: describes what a hierarchy needs, and confirms that a standby's faults are not its own.
+"""The owner's side: describes what a hierarchy needs.
 
 Invariants:
 - Nothing on the host is modified.
@@ -24,7 +24,6 @@ from agent.readiness.comparison.usage import is_required
 from agent.readiness.essentials import holdings
 from agent.readiness.essentials.accounts import Account, Accounts
 from agent.readiness.essentials.code import CodeDigests, CodeTree, find_releases, find_served_directories
-from agent.readiness.essentials.faults import FileUse, Permissions
 from agent.readiness.essentials.learning import Inspection, Learned, inspect_unit
 from agent.readiness.essentials.logins import Logins, describe_logins
 from agent.readiness.essentials.processes import select_processes
@@ -57,21 +56,6 @@ class Essentials(msgspec.Struct, frozen=True, kw_only=True):
     uncompared: dict[str, str] = {}  # the reason for each directory of code that has no digest
 
 
-class Suspects(msgspec.Struct, frozen=True):
-    """The files that a standby cannot use, and the packages of its application."""
-
-    files: list[FileUse]
-    packages: list[str]
-
-
-class Confirmation(msgspec.Struct, frozen=True, kw_only=True):
-    """The suspects that the owner can use, each with its package or "", and the owner's versions."""
-
-    error: str = ""
-    files: dict[str, str] = {}
-    versions: dict[str, str] = {}
-
-
 class CodeFiles(msgspec.Struct, frozen=True, kw_only=True):
     """The digest of each file in a directory of code."""
 
@@ -81,9 +65,6 @@ class CodeFiles(msgspec.Struct, frozen=True, kw_only=True):
 
 GET_ESSENTIALS = Method(
     "essentials", json_of(EssentialsRequest), compressed(json_of(Essentials), _MAX_BYTES), TIMEOUT_S
-)
-CONFIRM = Method(
-    "confirm-faults", compressed(json_of(Suspects), _MAX_BYTES), json_of(Confirmation), TIMEOUT_S
 )
 GET_CODE = Method(
     "code-digests", json_of(tuple[str, CodeTree]), compressed(json_of(CodeFiles), _MAX_BYTES), TIMEOUT_S
@@ -118,7 +99,6 @@ class HostEssentials:
         self.accounts = Accounts()
         self.disk = DiskRunner(DISK_TIMEOUT_S)
         rpc.register(GET_ESSENTIALS, self._handle_essentials_request)
-        rpc.register(CONFIRM, self._handle_confirm_request)
         rpc.register(GET_CODE, self._handle_code_request)
 
     def has_essentials(self, name: HierarchyId) -> bool:
@@ -267,26 +247,6 @@ class HostEssentials:
         self._inspections = {other: entry for other, entry in self._inspections.items() if other in machines}
         self._inspections[name] = inspections
         return units, False
-
-    async def _handle_confirm_request(self, suspects: Suspects) -> Confirmation:
-        """Answer a standby of 0.7.0. Later ones send all their suspects with `used_owner.EXAMINE`."""
-
-        def confirm() -> list[str]:
-            permissions = Permissions()
-            return [use.path for use in suspects.files if permissions.confirms(use)]
-
-        try:
-            if not (paths := await self.disk.run(confirm)):
-                return Confirmation()
-            await self._packages.refresh()
-            owners = await self._packages.owners(paths)
-            installed = await self._packages.installed()
-        except QUERY_ERRORS as error:
-            return Confirmation(error=str(error))
-        return Confirmation(
-            files={path: owners.get(path, "") for path in paths},
-            versions={name: installed[name].version for name in suspects.packages if name in installed},
-        )
 
     async def _handle_code_request(self, request: tuple[str, CodeTree]) -> CodeFiles:
         try:

@@ -19,7 +19,7 @@ from agent.core.ids import HierarchyId
 from agent.readiness.comparison.file_facts import MAX_HEAD_BYTES, Detail, find_owner_names, read_facts
 from agent.readiness.comparison.fingerprint import DYNAMIC_IDS
 from agent.readiness.comparison.packages import PackageDatabase
-from agent.readiness.comparison.scope import Scope, is_distributed
+from agent.readiness.comparison.scope import is_distributed
 from agent.readiness.comparison.usage import MAX_OBSERVED_FILES, is_archive
 from agent.readiness.essentials.code import holds_code
 from agent.readiness.essentials.faults import Fault, FileUse, Permissions
@@ -63,7 +63,7 @@ class OwnerFile(msgspec.Struct, frozen=True, kw_only=True):
     digest: str = ""
     package: str = ""
     holds_code: bool = False  # The file is an archive of code, whatever its name.
-    is_private: bool = False  # Not every user may read the file. An owner of 0.7.0 does not report this.
+    is_private: bool = False  # Not every user may read the file.
 
 
 class OwnerFacts(msgspec.Struct, frozen=True, kw_only=True):
@@ -115,10 +115,7 @@ class UsedPathsServer:
 
     async def _handle_inquiry(self, inquiry: Inquiry) -> OwnerFacts:
         try:
-            scope = self._host.scope(inquiry.hierarchy)
-            files = await self._host.disk.run(
-                partial(_examine_files, inquiry.files, set(inquiry.digests), scope)
-            )
+            files = await self._host.disk.run(partial(_examine_files, inquiry.files, set(inquiry.digests)))
             holdings = await self._host.find_holdings(HierarchyId(inquiry.hierarchy))
             directories = await self._find_uncreated(inquiry.directories, list(holdings.values()))
             await self._packages.refresh()
@@ -168,7 +165,7 @@ class UsedPathsServer:
         }
 
 
-def _examine_files(uses: Sequence[FileUse], compared: Collection[str], scope: Scope) -> dict[str, OwnerFile]:
+def _examine_files(uses: Sequence[FileUse], compared: Collection[str]) -> dict[str, OwnerFile]:
     permissions = Permissions()
     files = dict[str, OwnerFile]()
     for use in uses:
@@ -180,7 +177,7 @@ def _examine_files(uses: Sequence[FileUse], compared: Collection[str], scope: Sc
             files[use.path] = OwnerFile(
                 user="" if status.st_uid in DYNAMIC_IDS else find_owner_names(status)[0],
                 is_usable=fault is None and stat.S_ISREG(status.st_mode),
-                digest=compute_digest(use.path, scope) if use.path in compared else "",
+                digest=compute_digest(use.path) if use.path in compared else "",
                 holds_code=stat.S_ISREG(status.st_mode) and _holds_code(use.path),
                 is_private=not status.st_mode & stat.S_IROTH,
             )
@@ -193,16 +190,16 @@ def _holds_code(path: str) -> bool:
     return False
 
 
-def compute_digest(path: str, scope: Scope) -> str:
+def compute_digest(path: str) -> str:
     """Return the digest of a file, or the size of large state. This blocks, and may raise OSError."""
     status = Path(path).stat()
-    is_code = is_archive(path) or (scope.hashes_large_files and _holds_code(path))
+    is_code = is_archive(path) or _holds_code(path)
     if status.st_size > MAX_HEAD_BYTES and not is_code:
         return str(status.st_size)
-    return _read_digest(path, scope.without_exclusions(), (status.st_ino, status.st_size, status.st_ctime_ns))
+    return _read_digest(path, (status.st_ino, status.st_size, status.st_ctime_ns))
 
 
 @lru_cache(maxsize=MAX_OBSERVED_FILES)
-def _read_digest(path: str, scope: Scope, _stamp: tuple[int, ...]) -> str:
-    facts = read_facts(path, scope, [Detail.SHARED_DIGEST], follow_links=True)
+def _read_digest(path: str, _stamp: tuple[int, ...]) -> str:
+    facts = read_facts(path, details=[Detail.SHARED_DIGEST], follow_links=True)
     return facts.details.get(Detail.SHARED_DIGEST, "")

@@ -29,7 +29,6 @@ from agent.api.requests.files import (
 from agent.comm.rpc import Method, PeerUnavailableError, compressed, json_of
 from agent.core.effects import Kind, Severity
 from agent.core.ids import HierarchyId, NodeId
-from agent.core.protocol_version import COPY_TEST_VERSION
 from agent.core.text.phrases import message
 from agent.executor.starts.data_placement import resolve
 from agent.i18n import in_english
@@ -95,11 +94,6 @@ class ConfigFiles:
 
     async def submit(self, node: NodeId, request: FileRequest) -> FileReport:
         """Have the standby `node` execute a request."""
-        if self._context.protocol_version < COPY_TEST_VERSION:
-            if request.action in {"test", "list"}:
-                return FileReport(error="a node runs an earlier release")
-            if request.action == "copy-untested":  # Beside 0.7.0, no `copy` is tested.
-                request = replace(request, action="copy")
         if node == self._context.me:
             return await self._handle_request(request)
         try:
@@ -189,7 +183,7 @@ class ConfigFiles:
         needs = await self._files.needs.fetch(owner, name)
         facts = [
             fact
-            for fact in needs.current_fingerprints()
+            for fact in needs.fingerprints
             if fact.kind == "file" and fact.name in paths and fact.value.startswith(VALID_UNTIL)
         ]
         ours = await self._facts.fingerprints((fact.item() for fact in facts), self._files.scope(name))
@@ -250,7 +244,7 @@ class ConfigFiles:
         await self._require_copyable(path, source.package)
         if action != "overwrite":
             await self._require_unchanged(owner, name, path)
-        if action == "copy" and difference.on_owner and context.protocol_version >= COPY_TEST_VERSION:
+        if action == "copy" and difference.on_owner:
             # The check goes on reporting the other differing files until the caller has copied them too.
             others = [other.path for other in self._compared[name][1] if other.on_owner and other.is_checked]
             if obstacle := (await self._test(name, [path], others)).obstacle:
@@ -328,7 +322,7 @@ class ConfigFiles:
             return Manifest(error=describe_error(error))
         surveyed = [
             *(manifest.survey.files if manifest.survey else {}).items(),
-            *(manifest.used_files or {}).items(),
+            *manifest.used_files.items(),
         ]
         self._offered[name] = {
             *manifest.files,
@@ -409,19 +403,19 @@ def _read_states(manifest: Manifest, scope: Scope) -> dict[str, FileState]:
 
 
 def _read_used_states(manifest: Manifest, scope: Scope) -> dict[str, FileState]:
-    paths = {*scope.expand(map(Path, manifest.uses or ())), *(manifest.used_files or ())}
+    paths = {*scope.expand(map(Path, manifest.uses)), *manifest.used_files}
     return {path: state for path in paths if (state := survey.describe_used(path, scope)) is not None}
 
 
 def _find_used_differences(manifest: Manifest, found: list[Difference], scope: Scope) -> list[Difference]:
     """Return the differences in the files of `uses`, except those that `compare` or a unit also lists."""
-    ours, theirs = _read_used_states(manifest, scope), manifest.used_files or {}
+    ours, theirs = _read_used_states(manifest, scope), manifest.used_files
     known = {*manifest.files, *(difference.path for difference in found)}
     return [
         Difference(path, theirs.get(path), ours.get(path), is_checked=True)
         for path in sorted({*ours, *theirs} - known)
         if survey.essentials(theirs.get(path)) != survey.essentials(ours.get(path))
-        and (path in theirs or selects(manifest.uses or (), path))
+        and (path in theirs or selects(manifest.uses, path))
     ]
 
 

@@ -36,7 +36,7 @@ _GENERATED = re.compile(
     r"|systemd/(network|system/([^/]*\.(wants|requires)|kagemusha[^/]*))"
 )
 # These files hold a RHEL host's registration, or are compiled from its SELinux policy. They are surveyed and
-# then ignored, because the survey of a peer of 0.7.0 contains them.
+# then ignored, because the survey of a peer of 0.8.0 contains them.
 _UNREPORTED = re.compile(
     r"/etc/(pki/(consumer|entitlement)/.*|insights-client/(machine-id|\..*)|yum\.repos\.d/redhat\.repo"
     r"|selinux/.*/file_contexts(\.homedirs|.*\.bin)?)"

@@ -7,14 +7,10 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
 
-from msgspec import UNSET
-from msgspec.structs import replace
-
 from agent.api.requests.files import TIMEOUT_S, Difference, Manifest, Survey
 from agent.core.ids import HierarchyId, NodeId
 from agent.readiness.application_files import ApplicationFiles
-from agent.readiness.comparison.compared_list import Origin
-from agent.readiness.comparison.scope import TREE, Scope, selects
+from agent.readiness.comparison.scope import TREE, Scope
 from agent.readiness.files import survey
 from agent.readiness.files.descriptions import describe_error
 from agent.readiness.files.host_names import HostNamedData
@@ -78,21 +74,14 @@ class Surveyor:
         ours = await self.take(theirs.entries, self._files.scope(name))
         known = {*manifest.files, *(difference.path for difference in (*found, *in_uses))}
         compared = self._files.needs.compared(name)
-        required = compared.paths(Origin.USES)  # An owner of 0.7.0 has these only in its survey.
-
-        def compare() -> list[Difference]:
-            differences = survey.find_differences(theirs, ours, known)
-            marked = [replace(item, is_checked=selects(required, item.path)) for item in differences]
-            return [*in_uses, *sorted(marked, key=lambda item: not item.is_checked)]
-
         room = len(in_uses) + survey.MAX_DIFFERENCES
-        surveyed = await asyncio.to_thread(compare)
+        surveyed = [*in_uses, *await asyncio.to_thread(survey.find_differences, theirs, ours, known)]
         upgraded = await self._files.upgrades.explain(owner, [item.path for item in surveyed[:room]])
         surveyed = [item for item in surveyed if item.path not in upgraded]
         reasons = {path: f"on {owner}, {reason}" for path, reason in theirs.omitted.items()} | ours.omitted
         paths_by_reason = defaultdict[str, list[str]](list)
         for path, reason in reasons.items():
-            if manifest.uses is UNSET or not compared.find_origin(f"{path}/{TREE}"):
+            if not compared.find_origin(f"{path}/{TREE}"):
                 paths_by_reason[reason].append(path)
         notes = [
             f"cannot search {', '.join(paths)} for further differences: {reason}"

@@ -16,7 +16,6 @@ from typing import Any
 
 from agent.core.enums import Health, Outcome
 from agent.core.ids import HierarchyId, Tag
-from agent.core.protocol_version import COPY_TEST_VERSION
 from agent.core.text.phrases import Phrase, message
 from agent.executor.activity import ActivityLog
 from agent.executor.checks.probe import build_probes
@@ -98,8 +97,6 @@ class Prover:
     async def _find_gap_of(self, reader: Reader, changes: Mapping[str, float]) -> Phrase | None:
         instance = await self._inspect(reader)
         gap, loaded_at = await find_load_gap(self._run, instance, reader.unit or reader.tag, changes)
-        if gap and gap["id"] == "follow-untested" and self._context.protocol_version < COPY_TEST_VERSION:
-            return message("follow-not-started", unit=gap["unit"], item=gap["item"])
         if gap:
             return gap
         check = self._activity.checks.get(reader.tag)

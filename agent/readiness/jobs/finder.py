@@ -1,6 +1,6 @@
 """Finds this host's jobs that name a hierarchy's data without a guard, and words the remedy for each.
 
-`kage protect`, the readiness check, `kage doctor` and `kage upgrade --plan` all use `JobFinder`.
+`kage protect`, the readiness check and `kage doctor` all use `JobFinder`.
 
 Invariants:
 - The search changes nothing.

@@ -2,7 +2,7 @@
 
 Invariants:
 - Only an address that no resource of the active configuration has is tested.
-- An address is taken only on evidence. A failed probe, a node that is down and a node of 0.7.0 give none.
+- An address is taken only on evidence. A failed probe and a node that is down give none.
 - No probe is sent in a VPC, which answers for its subnets itself.
 """
 

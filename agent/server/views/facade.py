@@ -140,7 +140,7 @@ class Facade:
             filesystems=self._services.space.views() if self._services.space is not None else [],
             diagnoses=[cause.reveal() if with_output else cause.conceal() for cause in diagnoses],
             aws_setup_command=find_setup_command(agent.config),
-            separates_output=not agent.notices.has_older_peer(),
+            separates_output=True,
         )
 
     def changes(self) -> object:

@@ -163,7 +163,6 @@ class Link:
         self.dead, self.events_complete = False, True
         if self.async_directory:
             await self.apply_timeouts()
-        self._write_server_marker()
 
     async def reconnect(self, session: Session) -> None:
         """Replace the NBD device's dead connection with `session`, so that waiting requests continue.
@@ -184,7 +183,6 @@ class Link:
             except asyncio.CancelledError:
                 self.events_complete = False  # The kernel may not have taken the socket.
                 raise
-        self._write_server_marker()
 
     async def apply_timeouts(self, *, going_down: bool = False) -> None:
         """Give the device the timeouts of a connection to the target. Raises NbdError.
@@ -290,13 +288,6 @@ class Link:
     def io_counters(self) -> IoCounters:
         """Return the current I/O counters of the leg's NBD device."""
         return read_io_counters(self.device)
-
-    def _write_server_marker(self) -> None:
-        """Create the file without which release 0.7.0 refuses to replace the bitmap after a downgrade."""
-        marker = self._spec.runtime / ".links" / f"{self._spec.tag}@{self.node}"
-        with suppress(OSError):
-            marker.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            marker.touch()
 
     async def _open(self, path_index: int, timeout_s: float) -> Session:
         self._path_index, self._repeats_address = path_index, False

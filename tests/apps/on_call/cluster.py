@@ -36,10 +36,12 @@ from tests.systemd.test_guided_setup import CONFIG, DROP_INS
 NODES = (OWNER, STANDBY)
 TIMEOUT_S = 120
 BROWSER_TIMEOUT_S = 240
+# Most causes are a line of the application's log.
 _DESTINATION = f"""[notify.pager]
 kind = "webhook"
 url = "https://{pager.ADDRESS}:{pager.PORT}/"
-notices = ["incident"]"""
+notices = ["incident"]
+include_output = true"""
 _PLAIN_DESTINATION = f"""[notify.plain]
 kind = "webhook"
 url = "https://{pager.ADDRESS}:{pager.PORT}{pager.PLAIN_PATH}"
@@ -60,8 +62,6 @@ class Cluster(Site):
     def __init__(self, setup: Setup, product: Path, log: TextIO, cleanup: ExitStack) -> None:
         super().__init__(setup.application, product, log, cleanup)
         self.setup = setup
-        # Most causes are a line of the application's log. An earlier release sends that to every destination.
-        self._destination = f"{_DESTINATION}\ninclude_output = true" if product == PROJECT else _DESTINATION
         self.until_repair = cleanup.enter_context(ExitStack())  # Holds the limits that a fault has set.
 
     def deploy(self) -> None:
@@ -84,7 +84,7 @@ class Cluster(Site):
         self._form()
         if not self.setup.tables:
             self._protect()
-        self.configure(self.setup.edit, f"{self.setup.tables}\n{_PLAIN_DESTINATION}\n{self._destination}")
+        self.configure(self.setup.edit, f"{self.setup.tables}\n{_PLAIN_DESTINATION}\n{_DESTINATION}")
 
     def _prepare_vpc(self) -> dict[str, tuple[Device, ...]]:
         self.run_outside(_PREPARE_VPC).require("the VPC", _PREPARE_VPC)

@@ -14,8 +14,9 @@ from tests.api.example_reports import hierarchy, peer, status
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage
 from tests.released.checkout import VERSIONS
+from tests.support.new_syntax import declare_new_key
 
-DEB, RPM = "kagemusha_0.8.0~rc1-1+py3.11_amd64.deb", "/root/kagemusha-0.8.0-1+py3.11.x86_64.rpm"
+DEB, RPM = "kagemusha_0.9.0~rc1-1+py3.11_amd64.deb", "/root/kagemusha-0.9.0-1+py3.11.x86_64.rpm"
 
 
 @pytest.mark.parametrize(("owner", "order"), [("db-01", ["db-02", "db-01"]), ("db-02", ["db-01", "db-02"])])
@@ -33,9 +34,9 @@ def test_upgrade_plan_uses_package_manager_matching_file(
     assert kage("upgrade", "--plan", DEB) == 0
     output = capsys.readouterr().out
     lines = output[output.index("# db-02, ") :].splitlines()
-    assert lines[0].startswith("# db-02, 0.7.0, runs no hierarchies")
+    assert lines[0].startswith("# db-02, 0.8.0, runs no hierarchies")
     assert lines[1:3] == [f"apt install ./{DEB}", "kage status"]
-    assert lines[3].startswith("# db-01, 0.7.0, runs groupware")
+    assert lines[3].startswith("# db-01, 0.8.0, runs groupware")
     assert kage("upgrade", "--plan", RPM) == 0
     assert f"dnf install {RPM}" in capsys.readouterr().out.splitlines()
 
@@ -54,7 +55,7 @@ def test_upgrade_plan_skips_upgraded_or_unreachable_node_with_reason(
     before = status()
     mine = next(each for each in before.nodes if each.name == "db-01")
     for other, why in (
-        (structs.replace(peer(), version="0.8.0rc1"), "the node already runs this version"),
+        (structs.replace(peer(), version="0.9.0rc1"), "the node already runs this version"),
         (peer("lost", "dead"), "the node's agent is unreachable; upgrade the node when it is back"),
     ):
         agent.statuses = [structs.replace(before, nodes=[mine, other])]
@@ -87,7 +88,7 @@ def with_versions(*versions: str, standing: str = "alive") -> StatusReport:
 @pytest.mark.parametrize("package", [(DEB,), ()])
 @pytest.mark.parametrize(
     ("versions", "older"),
-    [(("0.6.0", "0.7.0"), "db-01"), (("0.7.0", "0.1.dev2013+g6b329d11"), "db-02")],
+    [(("0.7.0", "0.8.0"), "db-01"), (("0.8.0", "0.1.dev2013+g6b329d11"), "db-02")],
 )
 def test_plan_beside_an_older_agent_gives_both_ways_and_no_commands(
     kage, agent, capsys, package, versions, older
@@ -95,8 +96,8 @@ def test_plan_beside_an_older_agent_gives_both_ways_and_no_commands(
     agent.statuses = [with_versions(*versions)]
     assert kage("upgrade", "--plan", *package) == 0
     lines = capsys.readouterr().out.splitlines()
-    assert f"cannot be upgraded node by node, because a release before 0.7.0 runs on {older}." in lines[0]
-    assert lines[1].startswith("# Way 1: Upgrade every node and worker to 0.7.0")
+    assert f"cannot be upgraded node by node, because a release before 0.8.0 runs on {older}." in lines[0]
+    assert lines[1].startswith("# Way 1: Upgrade every node and worker to 0.8.0")
     assert lines[2].startswith("# Way 2: Stop ALL agents")
     assert [line for line in lines if not line.startswith("#")] == []
     assert kage("upgrade", "--plan", *package, "--json") == 0
@@ -108,10 +109,10 @@ def test_plan_beside_an_older_agent_gives_both_ways_and_no_commands(
 @pytest.mark.parametrize(
     ("report", "package"),
     [
-        (with_versions("0.7.0", "0.6.0", standing="lost"), DEB),
-        (with_versions("0.7.0", "", standing="never-heard"), DEB),
-        (with_versions("0.7.0.dev17+g22ce8f85", "0+unknown"), DEB),
-        (with_versions("0.6.0", "0.4.0"), "kagemusha_0.7.0-1+py3.11_amd64.deb"),
+        (with_versions("0.8.0", "0.7.0", standing="lost"), DEB),
+        (with_versions("0.8.0", "", standing="never-heard"), DEB),
+        (with_versions("0.8.0.dev17+g22ce8f85", "0+unknown"), DEB),
+        (with_versions("0.7.0", "0.4.0"), "kagemusha_0.8.0-1+py3.11_amd64.deb"),
     ],
 )
 def test_plan_has_commands_unless_a_running_agent_is_too_old_for_the_package(
@@ -122,12 +123,12 @@ def test_plan_has_commands_unless_a_running_agent_is_too_old_for_the_package(
     assert f"apt install ./{package}" in capsys.readouterr().out.splitlines()
 
 
-@pytest.mark.parametrize("version", ["0.6.0", "0.1~~dev2013+g6b329d117"])
+@pytest.mark.parametrize("version", ["0.7.0", "0.1~~dev2013+g6b329d117"])
 def test_plan_refuses_a_downgrade_that_skips_the_previous_release(kage, agent, capsys, version):
-    agent.statuses = [with_versions("0.8.0", "0.7.0")]
+    agent.statuses = [with_versions("0.9.0", "0.8.0")]
     assert kage("upgrade", "--plan", f"kagemusha_{version}-1+py3.11_amd64.deb") == 0
     output = capsys.readouterr().out
-    assert "Downgrade every node to 0.7.0 first" in output
+    assert "Downgrade every node to 0.8.0 first" in output
     assert "apt install" not in output
 
 
@@ -141,13 +142,14 @@ include_output = true
 
 @pytest.mark.parametrize(
     ("version", "unsupported"),
-    [("0.7.0", {"notify.pager.include_output"}), ("0.10.0", set()), ("renamed", set())],
+    [("0.8.0", {"notify.pager.include_output"}), ("0.10.0", set()), ("renamed", set())],
 )
 def test_plan_for_older_package_lists_unsupported_settings_and_checks_readiness(
     kage, agent, capsys, monkeypatch, version, unsupported
 ):
+    declare_new_key(monkeypatch, "include_output")
     monkeypatch.setattr("tests.api.fake_agent.TEXT", NEW_SETTINGS)
-    nodes = [structs.replace(node, version="0.8.0") for node in status().nodes]
+    nodes = [structs.replace(node, version="0.9.0") for node in status().nodes]
     agent.statuses = [structs.replace(status(), nodes=nodes)]
     package = f"./kagemusha_{version}-1+py3.11_amd64.deb"
     assert kage("upgrade", "--plan", package) == 0
@@ -168,13 +170,3 @@ def test_upgrade_without_plan_option_exits_2(kage: Kage, capsys: pytest.CaptureF
         kage("upgrade")
     assert ended.value.code == 2
     assert "--plan" in capsys.readouterr().err
-
-
-def test_upgrade_plan_says_how_to_add_a_kit_that_the_unpacked_package_lacks(kage, agent, capsys):
-    view = hierarchy()
-    own = structs.replace(view.resources[0], kit="oracle")
-    agent.statuses = [status(structs.replace(view, resources=[own, *view.resources[1:]]))]
-    assert kage("upgrade", "--plan", DEB) == 0
-    output = capsys.readouterr().out
-    assert "lacks the kit oracle. Add it with: pip --python " in output
-    assert "as root" not in output

@@ -1,4 +1,4 @@
-"""Tests drains, rule switches and a managed pool while some agents run an earlier release."""
+"""Tests drains, rule switches and a managed pool while some agents run the previous release."""
 
 import sys
 import tempfile
@@ -10,7 +10,6 @@ import pytest
 
 from agent.api.errors import ApiError
 from agent.api.reports.balancers import PoolDetails
-from packages.scripts import preflight
 from tests.cluster.services.test_pools import Shop
 from tests.kits.haproxy.clients import http_request
 from tests.released.checkout import PREVIOUS_RELEASE, release_environment
@@ -21,8 +20,6 @@ from tests.support.workers import POOL_TIMEOUT_S, WORKERS
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]
 
-OLDER_RELEASE = "439d0f86"
-ALL_PREVIOUS = dict.fromkeys(("a", "b", *WORKERS), PREVIOUS_RELEASE)
 RULE = '[rule.closed]\npaths = ["/health"]\nanswer = "status 403"\non = false\n'
 
 
@@ -66,18 +63,6 @@ def backends(shop: Shop, *states: str) -> list[str]:
         details = shop.agents["b"].api.pools()[0].nodes.get("b", PoolDetails())
         return [backend.name for backend in details.members if backend.state in states]
     return []
-
-
-@pytest.mark.parametrize(
-    "releases", [ALL_PREVIOUS | {"w2": OLDER_RELEASE}, ALL_PREVIOUS], ids=["older", "supported"]
-)
-def test_package_finds_an_older_worker(
-    shop: Shop, releases: dict[str, str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for voter in "ab":
-        monkeypatch.setattr(preflight, "SOCKET", str(shop.home / voter / "run/agent.sock"))
-        found = preflight.find_old_agents("0.7.0", 7)
-        assert len(found) == (releases["w2"] == OLDER_RELEASE), found
 
 
 @pytest.mark.parametrize(

@@ -97,15 +97,6 @@ def apply_change(cluster: Cluster, node: str, failure_timeout: str) -> None:
     assert {cluster.kage(peer, "config", "show")["text"] for peer in NODES} == {text}
 
 
-def check_newer_settings_are_withheld(cluster: Cluster) -> None:
-    """Check that db-02 rejects a setting that the previous release on db-01 cannot load."""
-    api = cluster.api("db-02")
-    trusted = {"notify.trusted": {"kind": "script", "command": ["/bin/true"], "include_output": True}}
-    response = api.apply_config(overlay(api.config().text, trusted), dry_run=True)
-    assert "include_output" in response.text
-    assert "requires a newer agent than db-01" in response.text
-
-
 def test_rolling_upgrade_in_either_order_keeps_service_running(dark: Cluster) -> None:
     release = PREVIOUS_RELEASE
     for node in NODES:
@@ -123,7 +114,6 @@ def test_rolling_upgrade_in_either_order_keeps_service_running(dark: Cluster) ->
     for node, failure_timeout in (("db-01", "21min"), ("db-02", "22min")):
         check_peer_rpc(dark, node)
         apply_change(dark, node, failure_timeout)
-    check_newer_settings_are_withheld(dark)
     assert dark.events("db-02", "peer-unsupported") == []
     assert "unreadable" not in dark.status("db-01").counters.dropped
     for to, asked_at in (("db-02", "db-02"), ("db-01", "db-01"), ("db-02", "db-01"), ("db-01", "db-02")):

@@ -56,7 +56,7 @@ def test_only_a_free_or_own_address_is_added_without_the_override(is_peer_old: b
             return [view.phrase["id"] for view in report.taken_addresses or ()]
 
         assert add(GATEWAY) == ["mistake-vip-in-use"]
-        assert add(ON_PEER) == ["mistake-vip-in-use" if is_peer_old else "address-on-node"]
+        assert add(ON_PEER) == ["address-on-node"]
         assert add(OWN) == add(FREE) == add(GATEWAY, TAKE_ADDRESS) == []
         wait_until(
             lambda: [view.owner for view in api.status().hierarchies] == ["a"] * 3, 60, "all are in service"

@@ -11,8 +11,7 @@ from agent.core.events import ClockRead
 from agent.core.ids import NodeId
 from agent.core.messages import AskKit
 from agent.core.policy.planned import maintenance
-from agent.core.policy.planned.maintenance_renewal import MAX_RENEWAL_MS
-from agent.core.protocol_version import RENEWAL_VERSION
+from agent.core.policy.planned.maintenance_renewal import MAX_RENEWAL_MS, RENEWAL_VERSION
 from tests.core.policy.test_maintenance import LONG_MS, maintain
 from tests.core.queries import start_times
 from tests.core.reference import (
@@ -244,35 +243,27 @@ def test_renewals_of_isolated_node_do_not_revive_ended_maintenance(ends_by_comma
     assert list_maintained(world) == []
 
 
-def with_older_agent(node: NodeId) -> World:
+def with_standby_that_only_has_a_timer() -> World:
+    """Return a cluster whose standby ends maintenance by its timer, like a node that lacks the hierarchy."""
     world = World(cluster())
-    world.machines[node].protocol_version = RENEWAL_VERSION - 1
+    world.machines[B].protocol_version = RENEWAL_VERSION - 1
     world.start()
     world.run(5_000)
     return world
 
 
-@pytest.mark.parametrize("older", [A, B], ids=["owner", "standby"])
 @pytest.mark.parametrize("interrupt", [stop_by_hand, stop_for_maintenance])
-def test_older_agent_gets_each_renewal_before_its_timer_expires(older: NodeId, interrupt) -> None:
-    world = with_older_agent(older)
+def test_peer_gets_each_renewal_before_its_timer_expires(interrupt) -> None:
+    world = with_standby_that_only_has_a_timer()
     starts = count_starts(world)
-    maintain(world, older)
+    maintain(world, B)
     interrupt(world)
     assert not world.run_until(lambda: list_maintained(world) != [A, B], within_ms=4 * LONG_MS)
     assert (count_starts(world), count_pages(world)) == (starts, 1)
 
 
-@pytest.mark.parametrize("older", [A, B], ids=["owner", "standby"])
-def test_maintenance_of_healthy_hierarchy_expires_beside_older_agent(older: NodeId) -> None:
-    world = with_older_agent(older)
-    maintain(world)
-    world.run(LONG_MS)
-    assert (list_maintained(world), count_pages(world)) == ([], 0)
-
-
-def test_owner_finishes_its_check_although_older_agent_has_ended_maintenance() -> None:
-    world = with_older_agent(B)
+def test_owner_finishes_its_check_although_the_timer_of_a_peer_has_ended_maintenance() -> None:
+    world = with_standby_that_only_has_a_timer()
     maintain(world, B)
     world.run(LONG_MS - 1_100)
     world.script.always(A, CYDE, Action.CHECK, ScriptedResult(takes_ms=3_000))

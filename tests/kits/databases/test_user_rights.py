@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli.common.database_directories import find_uncreated_directories
 from agent.config.load import parse
 from agent.core.ids import NodeId, Tag
 from agent.executor.factory import KitFactory
@@ -146,8 +145,8 @@ def declarations(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "db.conf"
 
 
-def report(database: Database) -> tuple[list[str], list[str]]:
-    """Return the remedies of `kage ready` for needed directories, and those of `kage upgrade --plan`."""
+def report(database: Database) -> list[str]:
+    """Return the remedies of `kage ready` for needed directories."""
     keys = f'kit = "{database.kit_type.kind}"\ndata = "{database.data}"\n'
     config = parse(cluster_toml(keys, tag=DB, key=database.folder / "key"), Path("cluster.toml"), kits())
     factory = KitFactory(NodeId("db-01"), config, database.folder)
@@ -159,7 +158,7 @@ def report(database: Database) -> tuple[list[str], list[str]]:
         return [finding.remedy for finding in findings if finding.code == "needed-directory"]
 
     try:
-        return asyncio.run(verify()), [finding.remedy for finding in find_uncreated_directories(config)]
+        return asyncio.run(verify())
     finally:
         factory.close()
 
@@ -172,29 +171,28 @@ def test_uncreated_directory_is_reported_with_a_line_that_creates_it(
     database = make_database(kind)
     database.restore()
     move_socket(database, directory := scene.closed / "100% new")
-    ready, plan = report(database)
+    ready = report(database)
     assert len(ready) == 1
-    assert plan == ready
     declarations.write_text(ready[0].split("`")[1])
-    assert report(database) == (ready, plan)
+    assert report(database) == ready
     subprocess.run(["systemd-tmpfiles", "--create", declarations], check=True)
     assert directory.owner() == database.user
-    assert report(database) == ([], [])
+    assert report(database) == []
 
 
 @pytest.mark.usefixtures("declarations")
-def test_existing_directory_is_reported_only_if_a_reboot_or_a_standby_lacks_it(
+def test_existing_directory_is_reported_only_if_a_reboot_removes_it(
     postgresql: Postgresql, scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def count(directory: Path | str) -> list[int]:
+    def count(directory: Path | str) -> int:
         move_socket(postgresql, directory)
-        return list(map(len, report(postgresql)))
+        return len(report(postgresql))
 
     postgresql.restore()
-    assert count(f"/var/run/postgresql/new, {postgresql.folder}/new, {scene.closed}") == [0, 0]
-    assert count(give(scene.home, postgresql.user)) == [0, 1]  # The plan cannot see the standbys.
+    assert count(f"/var/run/postgresql/new, {postgresql.folder}/new, {scene.closed}") == 0
+    assert count(give(scene.home, postgresql.user)) == 0
     monkeypatch.setattr("agent.executor.starts.needed_directories.VOLATILE", scene.top)
-    assert count(scene.home) == [1, 1]
+    assert count(scene.home) == 1
 
 
 def test_directory_that_the_unit_creates_is_not_needed() -> None:

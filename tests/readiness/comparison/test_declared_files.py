@@ -9,7 +9,6 @@ from agent.api.reports.readiness_checks import effect_of
 from agent.readiness.comparison import needs
 from agent.readiness.comparison.scope import Scope
 from tests.readiness.test_readiness import check_now, pair
-from tests.support.in_process_agent import PEER
 from tests.support.waiting import on_loop
 
 pytestmark = pytest.mark.slow
@@ -22,7 +21,6 @@ async def test_declared_files_count_like_those_in_compare(tmp_path: Path, monkey
     find = AsyncMock(return_value=[settings / "**"])
     monkeypatch.setattr(needs, "find_declared", find)
     async with pair(tmp_path) as (owner, standby):
-        (name,) = owner.node.context.machines
         collector = owner.readiness.needs
         monkeypatch.setattr(collector, "units", lambda _name: ["web.service"])
         assert (await check_now(standby)).shortfalls == []
@@ -41,10 +39,6 @@ async def test_declared_files_count_like_those_in_compare(tmp_path: Path, monkey
             assert any("systemd does not respond" in note for note in result.notes)
             collector._declared.clear()
             assert "systemd does not respond" in (await check_now(standby)).why_not
-
-        # A standby of 0.7.0 would report every file of the directory as missing.
-        owner.node.state.peers[PEER].vocabulary = 7
-        assert (await collector._renew_declared(name), collector.trees(name)) == ([], [])
 
 
 @pytest.mark.parametrize("is_listed", [False, True])

@@ -11,14 +11,13 @@ from dataclasses import replace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from msgspec import structs
 
 from agent.api.reports.readiness_checks import CheckId
 from agent.api.requests.files import Change, FileRequest
 from agent.core.effects import Kind
 from agent.core.text.phrases import message
 from agent.readiness import schedule as readiness_schedule
-from agent.readiness.comparison import differences, needs
+from agent.readiness.comparison import differences
 from agent.readiness.comparison.directions import describe_activation
 from agent.readiness.files.service import ConfigFiles
 from agent.readiness.follow import bindings, coverage, loads, proof
@@ -29,7 +28,7 @@ from agent.readiness.follow.staging import StagedSets
 from agent.readiness.follow.standby import SettingsFollower
 from tests.readiness.test_readiness import check_now, only_requested_checks, pair  # noqa: F401 (a fixture)
 from tests.support import in_process_agent
-from tests.support.in_process_agent import ME, NAME, PEER, notices_of_kind
+from tests.support.in_process_agent import NAME, PEER, notices_of_kind
 from tests.support.pem_files import authority, issue
 from tests.support.waiting import on_loop, until
 
@@ -338,20 +337,11 @@ async def test_appended_ca_is_reported_until_it_is_copied_or_has_followed(start_
 
 
 @on_loop
-async def test_rule_for_certificates_causes_no_false_difference_in_a_mixed_cluster(start_nodes):
+async def test_rule_for_certificates_causes_no_false_difference(start_nodes):
     async with start_nodes() as nodes:
         for node in "ab":
             own = issue(node)
             nodes.write(node, main=OLD_CA + NEW_CA, old=(own.pem + own.key).decode())
-        assert await nodes.findings() == {}
-        reply = await nodes.standby.rpc.call(ME, needs.GET_NEEDS, NAME)
-        assert reply.corrections == [], "for None, a standby of 0.7.0 uses its earlier rule"
-
-        # An owner of 0.7.0 sends the earliest expiry of each file, and corrects it.
-        true_facts = reply.fingerprints[:2]
-        dated = [structs.replace(fact, value="valid until 2090-04-01") for fact in true_facts]
-        reply = structs.replace(reply, fingerprints=[*dated, *reply.fingerprints[2:]], corrections=true_facts)
-        nodes.owner.rpc.register(needs.GET_NEEDS, AsyncMock(return_value=reply))
         assert await nodes.findings() == {}
         nodes.write("b", main=OLD_CA)
         assert list(await nodes.findings()) == ["file-differs"]

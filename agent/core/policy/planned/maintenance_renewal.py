@@ -1,7 +1,7 @@
 """Decides whether the expiring maintenance of a hierarchy ends or is renewed.
 
-One node decides: the live owner, or else the first live node. It renews shortly before the end, because an
-agent of release 0.7.0 ends maintenance by its timer alone.
+One node decides: the live owner, or else the first live node. It renews shortly before the end, because a
+node that lacks the hierarchy ends maintenance by its timer alone.
 
 A renewal keeps the record's number, and appends its stage to the field `by`, which every release stores and
 uses to order records with one number. The order is therefore: the operator's record, its renewals, its end by
@@ -24,11 +24,11 @@ from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.messages import Maintenance
 from agent.core.needed_resources import includes_needed
 from agent.core.policy.planned import maintenance_timers
-from agent.core.protocol_version import RENEWAL_VERSION
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Goal
 from agent.core.text.phrases import message
 
+RENEWAL_VERSION = 8  # The journal of an earlier protocol version is replayed without renewals.
 MAX_RENEWAL_MS = 600_000  # A repaired hierarchy is protected again within this time.
 # The separator sorts before every character of a node's name, and the last stage after every number.
 _SEPARATOR, _LAST_STAGE = "+", "end"
@@ -108,11 +108,7 @@ def _deciding_node(context: NodeContext, name: HierarchyId) -> NodeId:
         node
         for node in state.cluster.nodes
         if (peer := state.peers.get(node)) is None
-        or (
-            peer.standing is PeerStanding.ALIVE
-            and peer.vocabulary >= RENEWAL_VERSION
-            and name not in peer.lacks
-        )
+        or (peer.standing is PeerStanding.ALIVE and name not in peer.lacks)
     ]
     return owner if owner is not None and owner in able else next(iter(able), state.me)
 

@@ -85,15 +85,6 @@ async def test_link_uses_the_replication_comm_path_and_falls_back_to_another(
 
 
 @on_loop
-async def test_connection_leaves_the_marker_that_release_0_7_reads_after_a_downgrade(
-    place: NbdSandbox, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    monkeypatch.setattr(devices, "connect", AsyncMock(return_value=0))
-    await Link(replace(SPEC, runtime=tmp_path), "db-02", place.relays()).connect(MagicMock())
-    assert (tmp_path / ".links" / "m@db-02").exists()
-
-
-@on_loop
 async def test_poll_during_reconnect_of_adopted_device_does_not_mark_new_connection_dead(
     place: NbdSandbox, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
