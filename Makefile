@@ -96,7 +96,7 @@ test-mysql: mysql setup-test+slow ## Test the mysql kit against MySQL 8.0 and 8.
 # The tests expect their environment in .venv, so other versions of the libraries need another clone.
 test-lowest: setup-test ## Run `make test demo`, or ONLY some tests, on the last commit with the lowest admitted library versions
 	rm -rf build/lowest && git -c advice.detachedHead=false clone --quiet . build/lowest
-	cd build/lowest && ../../$(PYTHON) requirements/prepare.py lint test && \
+	cd build/lowest && "$(CURDIR)/$(PYTHON)" requirements/prepare.py lint test && \
 		$(PYTHON) -m pip install --quiet --no-compile --no-deps --require-hashes --only-binary :all: \
 			--requirement requirements/lowest.lock && \
 		$(if $(ONLY),$(BY_TEST) -m "quick or slow" $(ONLY),$(MAKE) test demo)
