@@ -63,7 +63,13 @@ exec env --ignore-signal=CHLD grep --max-count=1 --line-regexp -e off -e reboot
 def find_installation() -> list[Path]:
     """Return the directories from which this installation's Python runs and imports."""
     places = (sys.prefix, sys.base_prefix, *sys.path, str(Path(agent.__file__).parents[1]))
-    return [Path(place).absolute() for place in places if place]
+    directories = [Path(place).absolute() for place in places if place]
+    program = Path(sys.executable)
+    # A version manager's link, such as uv's in ~/.local/bin, lies in neither prefix.
+    while program.is_symlink():
+        directories.append(program.parent)
+        program = Path(os.path.normpath(program.parent.resolve() / program.readlink()))
+    return [*directories, program.parent]
 
 
 def find_search_path() -> list[Path]:
