@@ -2,7 +2,7 @@
 # `make test ONLY="tests/core -k lost"` runs a subset of the tests.
 .DEFAULT_GOAL := help
 .PHONY: help demo demo-vpc demo-loopback demo-lab test test-changed test-slow test-cpu-bound test-lab test-mysql test-lowest gate long-needs test-fresh \
-	test-apps lab lab-database lab-mariadb lab-wordpress lab-mediawiki lab-selinux providers mysql postgresql terraform lint bench \
+	test-apps lab lab-database lab-mariadb lab-wordpress lab-mediawiki lab-selinux providers mysql postgresql python terraform lint bench \
 	soak soak-leaks soak-client soak-repetitions ruff simulate search mutants docs reference packages audit release setup lock clean
 
 PYTHON := .venv/bin/python
@@ -15,6 +15,9 @@ help: ## List the targets
 
 setup: ## Install the dependencies of all targets
 	@requirements/bootstrap.sh
+
+python: ## Fetch Python 3.15 into .python, for a host that lacks it
+	@requirements/bootstrap.sh python
 
 setup-%: # Install the dependencies of the named targets, which are separated by +.
 	@requirements/bootstrap.sh $(subst +, ,$*)

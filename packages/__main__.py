@@ -2,7 +2,6 @@
 
 import argparse
 import platform
-import re
 import shutil
 import sys
 from collections.abc import Callable, Sequence
@@ -15,17 +14,10 @@ from packages import audit
 from packages.deb import build_deb
 from packages.papers import sign, write_checksums, write_sbom
 from packages.rpm import build_rpm
-from packages.target import (
-    DEBIAN_MACHINES,
-    MIN_PYTHON_MINOR,
-    OWN_PYTHON,
-    ROOT,
-    BuildTarget,
-    call,
-    find_distribution_python,
-)
+from packages.target import DEBIAN_MACHINES, ROOT, BuildTarget, call
 from packages.tree import stage
 from packages.wheel import build_sdist, build_wheel, source_date_epoch, wheel_version
+from requirements.interpreter import InterpreterError, Pin
 
 
 class PackageFormat(NamedTuple):
@@ -49,25 +41,19 @@ def main(argv: Sequence[str]) -> None:
     if options.sign and not options.release:
         parser.error("--sign requires --release")
     required = options.format or (list(FORMATS) if options.release else [])
-    targets = [
-        BuildTarget(python=python, machine=machine)
-        for python in options.python
-        for machine in options.machine
-    ]
-    interpreters = [target.find_interpreter for target in targets]
-    _require_all(partial(_require_tools, required), *interpreters, source_date_epoch)
+    _require_all(partial(_require_tools, required), _require_strip, source_date_epoch)
     formats = select_formats(required)
     if options.release:
         _require_releasable()
+    if options.newest_python:
+        _pin_newest_python()
     out: Path = options.out
     out.mkdir(parents=True, exist_ok=True)
     epoch = source_date_epoch()
     wheel = build_wheel(out, epoch)
     artifacts = {wheel}
-    for target in targets:
-        artifacts |= _build_native_packages(
-            wheel, target, epoch, out, formats=formats, with_sbom=options.release and target is targets[0]
-        )
+    for machine in options.machine:
+        artifacts |= _build_native_packages(wheel, BuildTarget(machine=machine), epoch, out, formats=formats)
     if options.release:
         artifacts.add(build_sdist(out, epoch))
         sums = write_checksums(sorted(artifacts), out)
@@ -94,6 +80,11 @@ def _require_tools(required: Sequence[str]) -> list[str]:
     return available
 
 
+def _require_strip() -> None:
+    if not shutil.which("eu-strip"):
+        raise SystemExit("packages: install elfutils first")
+
+
 def _require_all(*checks: Callable[[], object]) -> None:
     """Run every check, and then exit with the messages of all those that have exited."""
     messages = []
@@ -107,15 +98,15 @@ def _require_all(*checks: Callable[[], object]) -> None:
 
 
 def _build_native_packages(
-    wheel: Path, target: BuildTarget, epoch: str, out: Path, *, formats: Sequence[str], with_sbom: bool
+    wheel: Path, target: BuildTarget, epoch: str, out: Path, *, formats: Sequence[str]
 ) -> set[Path]:
-    """Build the native packages and optionally the SBOM for one target, and return their paths."""
+    """Build the native packages and the SBOM for one target, and return their paths."""
     version = wheel_version(wheel)
     with TemporaryDirectory(prefix="kagemusha-tree-") as directory:
         tree = Path(directory)
         stage(tree, wheel, target, epoch)
-        files = {FORMATS[name].build(tree, version, target, epoch=epoch, out=out) for name in formats}
-        return files | {write_sbom(tree, version, epoch, out)} if with_sbom else files
+        builders = (*(FORMATS[name].build for name in formats), write_sbom)
+        return {build(tree, version, target, epoch=epoch, out=out) for build in builders}
 
 
 def _require_releasable() -> None:
@@ -126,26 +117,19 @@ def _require_releasable() -> None:
         raise SystemExit("packages: cannot build a release: the dependency audit did not pass")
 
 
-def _parse_python(text: str) -> str:
-    """Return `text` if it is a Python version such as "3.13" on which the project can run."""
-    found = re.fullmatch(r"3\.([0-9]+)", text)
-    if not found or int(found[1]) < MIN_PYTHON_MINOR:
-        raise argparse.ArgumentTypeError(
-            f"{text!r} is not a Python version from 3.{MIN_PYTHON_MINOR} on, written like {OWN_PYTHON}"
-        )
-    return text
+def _pin_newest_python() -> None:
+    """Pin the newest interpreter and libraries under a higher build number, and report what has changed."""
+    pin = Pin.read()
+    newest = pin.find_newest()
+    newest.write()
+    changes = ", ".join(newest.list_changes(pin))
+    summary = f"has {changes}" if changes else "already has the newest Python and OpenSSL"
+    sys.stderr.write(f"packages: build {newest.build} {summary}\n")
 
 
 def _build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m packages", description=__doc__)
     parser.add_argument("--out", type=Path, default=ROOT / "dist", help="output directory (default: dist)")
-    parser.add_argument(
-        "--python",
-        nargs="+",
-        type=_parse_python,
-        default=[find_distribution_python()],
-        help="Python versions of the targets, which the build host must have (default: its distribution's)",
-    )
     parser.add_argument("--machine", nargs="+", default=[platform.machine()], choices=DEBIAN_MACHINES)
     parser.add_argument(
         "--format",
@@ -153,10 +137,16 @@ def _build_parser() -> argparse.ArgumentParser:
         choices=FORMATS,
         help="native package formats (default: those whose tool is installed, and all for a release)",
     )
-    parser.add_argument(
+    purpose = parser.add_mutually_exclusive_group()  # A release is built from a committed pin.
+    purpose.add_argument(
+        "--newest-python",
+        action="store_true",
+        help="first pin the newest Python 3.15 and OpenSSL, under a higher build number",
+    )
+    purpose.add_argument(
         "--release",
         action="store_true",
-        help="audit the dependencies, and also write the sdist, an SBOM and SHA256SUMS (unsigned by default)",
+        help="audit the dependencies, and also write the sdist and SHA256SUMS (unsigned by default)",
     )
     parser.add_argument(
         "--sign", type=Path, metavar="KEY", help="sign the release's SHA256SUMS with this SSH key"
@@ -165,4 +155,7 @@ def _build_parser() -> argparse.ArgumentParser:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    try:
+        main(sys.argv[1:])
+    except InterpreterError as error:
+        sys.exit(f"packages: {error}")

@@ -1,4 +1,4 @@
-"""Check the agent's runtime dependencies against PyPI's vulnerability advisories.
+"""Check the runtime dependencies for known vulnerabilities, and the pinned interpreter for updates.
 
 An audit that cannot reach the advisories must not pass. The audit therefore first checks that a version with
 a known vulnerability is reported as vulnerable.
@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from packages.target import ROOT
+from packages.target import RUNTIME_LOCK
+from requirements.interpreter import InterpreterError, Pin
 
 TIMEOUT_S = 300
-LOCK = ROOT / "requirements/runtime.lock"
 KNOWN_VULNERABLE = "urllib3==1.24.1"  # CVE-2019-11324
 # Advisories that do not affect the agent, each with the reason for ignoring it.
 IGNORED: dict[str, str] = {}
@@ -23,21 +23,45 @@ IGNORED: dict[str, str] = {}
 def main(argv: Sequence[str]) -> int:
     """Run the audit and return the exit code.
 
-    The code is 0 if no vulnerability is known, 1 if pip-audit reports one or fails, and 3 if the advisories
-    are unreachable. With --if-reachable, unreachable advisories give a warning and 0.
+    The code is 0 if no vulnerability is known, 1 if pip-audit reports one or fails or if the pin is outdated,
+    and 3 if the advisories or conda-forge are unreachable. With --if-reachable, only pip-audit can fail.
     """
     parser = argparse.ArgumentParser(prog="python -m packages.audit", description=__doc__)
     parser.add_argument(
-        "--if-reachable", action="store_true", help="warn and exit with 0 if the advisories are unreachable"
+        "--if-reachable", action="store_true", help="only warn of an outdated pin or an unreachable service"
     )
     options = parser.parse_args(argv)
+    pin_code, library_code = _audit_pin(), _audit_libraries()
+    if options.if_reachable:
+        return int(library_code == 1)
+    return 1 if 1 in {pin_code, library_code} else pin_code or library_code
+
+
+def _audit_pin() -> int:
+    pin = Pin.read()
+    try:
+        changes = pin.find_newest().list_changes(pin)
+    except InterpreterError as error:
+        sys.stderr.write(f"audit: NOT AUDITED: {error}\n")
+        return 3
+    if changes:
+        sys.stderr.write(
+            f"audit: WARNING: the pinned interpreter is outdated. conda-forge has {', '.join(changes)}.\n"
+            "audit: run `make packages ARGS=--newest-python`, and commit requirements/interpreter.json.\n"
+        )
+    return int(bool(changes))
+
+
+def _audit_libraries() -> int:
     if not advisories_reachable():
         sys.stderr.write(
             "audit: NOT AUDITED: PyPI's advisories are unreachable from this host.\n"
             "audit: run `make audit` with access to https://pypi.org/pypi/. A release requires the audit.\n"
         )
-        return 0 if options.if_reachable else 3
-    result = _pip_audit("--strict", "--require-hashes", "--requirement", str(LOCK), *_ignore_options())
+        return 3
+    result = _pip_audit(
+        "--strict", "--require-hashes", "--requirement", str(RUNTIME_LOCK), *_ignore_options()
+    )
     sys.stdout.write(result.stdout + result.stderr)
     return 1 if result.returncode else 0
 

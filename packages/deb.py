@@ -14,7 +14,8 @@ Version: {version}
 Architecture: {machine}
 Maintainer: The Kagemusha authors <kagemusha@localhost>
 Installed-Size: {size_kib}
-Depends: python{python}, libc6 (>= 2.28), iproute2, util-linux (>= 2.33)
+Depends: libc6 (>= 2.28), iproute2, util-linux (>= 2.33)
+Recommends: ca-certificates, tzdata
 Suggests: mdadm, dmsetup, fence-agents, nftables, bubblewrap
 Section: admin
 Priority: optional
@@ -23,7 +24,7 @@ Description: high-availability cluster agent for AWS
  heartbeats over one or more networks, and start, monitor, recover and stop resources
  in dependency order. Clients reach a virtual IP through VPC routes.
  .
- The package includes its own Python environment in /opt/kagemusha.
+ The package includes its own Python in /opt/kagemusha.
 """
 
 
@@ -39,9 +40,7 @@ def build_deb(tree: Path, version: str, target: BuildTarget, *, epoch: str, out:
         control = root / "DEBIAN"
         control.mkdir(mode=0o755)
         (control / "control").write_text(
-            CONTROL.format(
-                version=native, machine=target.debian_machine, python=target.python, size_kib=_size_kib(tree)
-            )
+            CONTROL.format(version=native, machine=target.debian_machine, size_kib=_size_kib(tree))
         )
         for name, script in read_scripts("deb").items():
             destination = control / name

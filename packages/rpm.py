@@ -6,6 +6,7 @@ from tempfile import TemporaryDirectory
 
 from packages.maintainer_scripts import read_scripts
 from packages.target import BuildTarget, call, native_version
+from requirements.interpreter import RED_HAT_CERTIFICATES
 
 SPEC = """\
 Name: kagemusha
@@ -13,9 +14,10 @@ Version: {version}
 Release: {release}
 Summary: High-availability cluster agent for AWS
 License: Apache-2.0
-# The compiled wheels bundle every shared library that they need, except glibc.
+# The interpreter and the compiled wheels bundle every shared library that they need, except glibc.
 AutoReqProv: no
-Requires: python{python}, glibc >= 2.28, iproute, util-linux >= 2.33
+Requires: glibc >= 2.28, iproute, util-linux >= 2.33
+Recommends: ca-certificates, tzdata
 Suggests: mdadm, device-mapper, fence-agents-aws, nftables, bubblewrap
 
 %description
@@ -23,10 +25,11 @@ Keeps a stateful application running on two or more EC2 instances. The nodes exc
 heartbeats over one or more networks, and start, monitor, recover and stop resources
 in dependency order. Clients reach a virtual IP through VPC routes.
 
-The package includes its own Python environment in /opt/kagemusha.
+The package includes its own Python in /opt/kagemusha.
 
 %install
 cp --archive {tree}/. %{{buildroot}}/
+ln --symbolic --force --no-dereference {certificates} %{{buildroot}}/opt/kagemusha/ssl/cert.pem
 
 {scripts}
 %files -f {files}
@@ -49,7 +52,7 @@ def build_rpm(tree: Path, version: str, target: BuildTarget, *, epoch: str, out:
             SPEC.format(
                 version=native,
                 release=target.release,
-                python=target.python,
+                certificates=RED_HAT_CERTIFICATES,
                 tree=tree,
                 files=work / "files",
                 scripts="\n".join(_scriptlets()),

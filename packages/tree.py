@@ -1,10 +1,9 @@
 """Stage the files that the Debian package and the RPM install, in a directory that represents /.
 
 Invariants:
-- /opt/kagemusha is a virtual environment whose interpreter is the distribution's /usr/bin/pythonX.Y. Its
-  libraries are for the target's architecture, which may differ from the build host's, and no file contains a
-  path of the build host.
-- File modes and timestamps are fixed, so the packages depend only on the commit and the lock file.
+- /opt/kagemusha has its own interpreter (see `python.py`). It and its libraries are for the target's
+  architecture, which may differ from the build host's, and no file contains a path of the build host.
+- File modes and timestamps are fixed, so the packages depend only on the commit and the lock files.
 """
 
 import gzip
@@ -16,10 +15,11 @@ from pathlib import Path
 
 from agent.cli.tools.completion import script
 from packages import manual
-from packages.target import ROOT, BuildTarget, call
+from packages.python import HOME, LIBRARIES, STANDARD_LIBRARY, compile_bytecode, stage_interpreter
+from packages.target import ROOT, RUNTIME_LOCK, BuildTarget, call
 from packages.wheel import wheel_version
+from requirements.interpreter import PYTHON_VERSION
 
-VENV_PATH = Path("opt/kagemusha")
 MANUAL_PATH = "share/doc/kagemusha"
 # Wheels with these tags need at most glibc 2.28, so they run on Debian 12, Ubuntu 24.04, Amazon Linux 2023
 # and RHEL 9.
@@ -38,48 +38,34 @@ sys.exit(main())
 
 def stage(root: Path, wheel: Path, target: BuildTarget, epoch: str) -> None:
     """Fill the empty directory `root` with all files that a package installs."""
-    _create_environment(root / VENV_PATH, wheel, target)
+    stage_interpreter(root / HOME, root / "usr" / MANUAL_PATH / "licenses", target)
+    _install_application(root / HOME, wheel, target)
     (root / "usr/bin").mkdir(parents=True)
     (root / "usr/bin/kage").symlink_to("/opt/kagemusha/bin/kage")
     (root / "etc/kagemusha").mkdir(parents=True)
     _copy_units(root / "usr/lib")
-    _write_completions_and_manual(root / "usr/share", wheel_version(wheel), target)
+    _write_completions_and_manual(root / "usr/share", wheel_version(wheel))
     _extract_documents(wheel, root / "usr" / MANUAL_PATH)
-    _compile(root, target)
+    compile_bytecode(root)
     _normalize_metadata(root, int(epoch))
 
 
-def _create_environment(home: Path, wheel: Path, target: BuildTarget) -> None:
-    """Create and populate a virtual environment like `python -m venv`, without running the target's
-    Python.
-    """
-    packages = home / f"lib/python{target.python}/site-packages"
-    packages.mkdir(parents=True)
-    _install(packages, target, "--require-hashes", "--requirement", str(ROOT / "requirements/runtime.lock"))
-    # Install by name and version, because pip would record the path of a wheel file in the environment.
-    arguments = (
-        "--no-index",
-        "--find-links",
-        str(wheel.parent.absolute()),
-        f"kagemusha=={wheel_version(wheel)}",
-    )
-    _install(packages, target, *arguments)
-    (home / "pyvenv.cfg").write_text(
-        "home = /usr/bin\n"
-        "include-system-site-packages = false\n"
-        f"executable = /usr/bin/python{target.python}\n"
-    )
-    # Amazon Linux and related distributions look for compiled modules in lib64.
-    (home / "lib64").symlink_to("lib")
-    (home / "bin").mkdir()
-    for name in ("python", "python3", f"python{target.python}"):
-        (home / "bin" / name).symlink_to(f"/usr/bin/python{target.python}" if name == "python" else "python")
+def _install_application(home: Path, wheel: Path, target: BuildTarget) -> None:
+    """Install Kagemusha, its locked dependencies and pip, without running the target's Python."""
+    libraries = home / LIBRARIES
+    _install(libraries, target, "--require-hashes", "--requirement", RUNTIME_LOCK)
+    # Install by name, because pip would record the path of a wheel file in the environment.
+    by_name = ("--no-index", "--find-links")
+    _install(libraries, target, *by_name, wheel.parent.absolute(), f"kagemusha=={wheel_version(wheel)}")
+    # Users install their kits with this pip, because a distribution's may be too old for the interpreter.
+    (pip,) = (home / STANDARD_LIBRARY).glob("ensurepip/_bundled/pip-*.whl")
+    _install(libraries, target, *by_name, pip.parent.absolute(), f"pip=={wheel_version(pip)}")
     launcher = home / "bin/kage"
     launcher.write_text(LAUNCHER)
     launcher.chmod(0o755)
 
 
-def _install(packages: Path, target: BuildTarget, *arguments: str) -> None:
+def _install(packages: Path, target: BuildTarget, *arguments: str | Path) -> None:
     """Install the given requirements, without their dependencies, for the target's Python and architecture.
 
     Only the libraries are kept. The scripts that pip generates contain paths of the build host, and documents
@@ -87,36 +73,13 @@ def _install(packages: Path, target: BuildTarget, *arguments: str) -> None:
     """
     platforms = [f"--platform={tag}_{target.machine}" for tag in MANYLINUX]
     call(
-        # pip evaluates the markers of requirements for its interpreter, regardless of --python-version.
-        *(sys.executable, "-m", "pip", "--python", target.find_interpreter(), "--disable-pip-version-check"),
-        *("--quiet", "install", "--no-compile"),
-        *("--no-deps", "--only-binary=:all:", "--implementation=cp", f"--python-version={target.python}"),
+        *(sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet", "install", "--no-compile"),
+        *("--no-deps", "--only-binary=:all:", "--implementation=cp", f"--python-version={PYTHON_VERSION}"),
         *(*platforms, f"--target={packages}", *arguments),
     )
     for directory in ("bin", "share"):
         if (packages / directory).exists():
             shutil.rmtree(packages / directory)
-
-
-def _compile(root: Path, target: BuildTarget) -> None:
-    """Precompile the bytecode, so that the package owns it and nothing is written to /opt/kagemusha later.
-
-    Python does not check this bytecode against its source on import, so timestamps are irrelevant. The
-    target's Python version must be installed on the build host.
-    """
-    arguments = (
-        "-m",
-        "compileall",
-        "-q",
-        "-j0",
-        "--invalidation-mode",
-        "unchecked-hash",
-        "-s",
-        root,
-        "-p",
-        "/",
-    )
-    call(target.find_interpreter(), "-I", *arguments, root / VENV_PATH / "lib")
 
 
 def _copy_units(lib: Path) -> None:
@@ -136,13 +99,13 @@ def _copy_units(lib: Path) -> None:
         shutil.copy(source, destination)
 
 
-def _write_completions_and_manual(share: Path, version: str, target: BuildTarget) -> None:
+def _write_completions_and_manual(share: Path, version: str) -> None:
     """Write the shell completion scripts and the manual page kage(1).
 
     The zsh script is written twice, because Debian searches a different directory than other distributions.
     """
-    program = Path("/") / VENV_PATH / f"lib/python{target.python}/site-packages/agent/cli/names.py"
-    bash, zsh = (script(shell, f"/{VENV_PATH}/bin/python", program).encode() for shell in ("bash", "zsh"))
+    program = "/" / HOME / LIBRARIES / "agent/cli/names.py"
+    bash, zsh = (script(shell, f"/{HOME}/bin/python", program).encode() for shell in ("bash", "zsh"))
     for name, content in {
         "bash-completion/completions/kage": bash,
         "zsh/vendor-completions/_kage": zsh,

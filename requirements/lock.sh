@@ -19,7 +19,7 @@ compile() {
 }
 compile runtime.lock pyproject.toml "$@"
 compile dev.lock pyproject.toml --group dev --constraint requirements/runtime.lock "$@"
-for group in build aws lint test browser docs release; do
+for group in build aws lint test browser docs conda release; do
     compile "$group.lock" --group "$group" --constraint requirements/dev.lock --no-annotate
 done
 # boto3 is a thin layer over botocore, which has the models of the APIs, so both get boto3's lowest version.

@@ -17,14 +17,12 @@ import contextlib
 import fcntl
 import functools
 import hashlib
-import importlib.util
 import json
 import locale
 import os
 import shutil
 import subprocess
 import sys
-import sysconfig
 import time
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
@@ -38,8 +36,6 @@ MANIFEST_FILE = "holds.json"  # The manifest's file name in .venv.
 EVERYTHING = "everything"  # The target that `make setup` uses.
 BASE_LOCKS = ("runtime", "build")  # The lock files that every target needs.
 SBIN = ":/usr/local/sbin:/usr/sbin:/sbin"  # These directories are not in every user's PATH.
-PYTHON = f"python{sys.version_info.major}.{sys.version_info.minor}"  # The prefix of its Debian packages.
-NEWEST_PYTHON = (3, 15)  # The lock files have wheels for every version up to this one.
 TIMEOUT_S = 900.0
 SYSTEM_CERTIFICATES = Path("/etc/ssl/certs")
 # Maps each of pip's index settings to the environment variables that give uv the same setting.
@@ -85,7 +81,7 @@ def main(targets: Sequence[str]) -> int:
         table = tomllib.loads((ROOT / "requirements/needs.toml").read_text())
         with checkout_lock():
             needs = resolve_dependencies(table, targets or (EVERYTHING,), root=os.geteuid() == 0)
-            install_debian([*missing_packages(needs.debian, table["known-by"]), *missing_venv_package()])
+            install_debian(missing_packages(needs.debian, table["known-by"]))
             install_optional(missing_packages(needs.optional, table["known-by"]))
             install_python(needs)
     except SetupError as error:
@@ -173,24 +169,13 @@ def resolve_dependencies(table: Mapping[str, Any], targets: Sequence[str], *, ro
 def missing_packages(packages: Sequence[str], known_by: Mapping[str, Sequence[str]]) -> list[str]:
     """Return the Debian packages that are not installed."""
     path = os.environ.get("PATH", "") + SBIN
-    paths = {"include": sysconfig.get_path("include")}
 
     def exists(marker: str) -> bool:
-        marker = marker.format_map(paths)
         return (
             Path(marker).exists() if marker.startswith("/") else shutil.which(marker, path=path) is not None
         )
 
-    return [
-        f"{PYTHON}-dev" if package == "python3-dev" else package  # Only the headers are versioned.
-        for package in packages
-        if not all(map(exists, known_by[package]))
-    ]
-
-
-def missing_venv_package() -> list[str]:
-    """Return the Debian package pythonX.Y-venv if this Python cannot create virtual environments."""
-    return [] if importlib.util.find_spec("ensurepip") else [f"{PYTHON}-venv"]
+    return [package for package in packages if not all(map(exists, known_by[package]))]
 
 
 def install_optional(packages: Sequence[str]) -> None:
@@ -271,9 +256,9 @@ def rebuild_reason(venv: Path, record: Manifest, wanted: Mapping[str, str]) -> s
     if any(name in wanted and wanted[name] != lock for name, lock in record.locks.items()):
         return "the lock files have changed"
     python = venv / "bin/python"
-    usable = "import pip, sys; sys.exit(sys.version_info < (3, 11))"
+    usable = f"import pip, sys; sys.exit(sys.version_info[:2] != {sys.version_info[:2]})"
     if not python.exists() or run((str(python), "-I", "-c", usable)).returncode:
-        return "its Python is missing, is too old or has no pip"
+        return "its Python is missing, has another version or has no pip"
     pip = venv / "bin/pip"
     if not pip.exists() or str(venv) not in "".join(pip.read_text().splitlines()[:2]):
         return "it was moved from another location"
@@ -357,9 +342,6 @@ def write_manifest(venv: Path, record: Manifest) -> None:
 def fetch(command: Sequence[str], environment: Mapping[str, str]) -> None:
     """Run a command that installs Python packages. Raise SetupError with its last output if it fails."""
     if (result := run(command, environment)).returncode:
-        if sys.version_info[:2] > NEWEST_PYTHON and "wheel" in result.stderr:
-            newest = "python{}.{}".format(*NEWEST_PYTHON)
-            raise SetupError(f"the locked packages have no wheels for {PYTHON}; install {newest} and retry")
         raise SetupError(
             f"cannot install the Python packages: {output_tail(result)}\n"
             "setup: they are downloaded from the index in pip's settings (`pip config list`), by default PyPI"

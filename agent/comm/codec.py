@@ -94,6 +94,7 @@ class HeartbeatFrame(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     # How long after this heartbeat the sender may run resources under the grants that answer it. 0: unknown.
     runs_ms: Annotated[int, msgspec.Meta(ge=0)] = 0
     grants_since: int | None = None  # See `agent.core.authority.standing_grants`.
+    build: Annotated[int, msgspec.Meta(ge=0)] = 0  # The sender's `agent.package_build`.
 
 
 @dataclass(frozen=True)

@@ -85,6 +85,7 @@ class _Peer:
             incarnation=incarnation,
             keys=frame.keys,
             vocabulary=frame.vocabulary,
+            build=frame.build,
         )
 
 
@@ -108,6 +109,7 @@ class Comm:
         clock_ms: Callable[[], Instant],
         on_event: Callable[[Event], None],
         runs_ms: int = 0,
+        build: int = 0,
         rpc_only_peers: Mapping[NodeId, Mapping[PathId, Address]] = MappingProxyType({}),
         replaced: Sequence[NodeId] = (),
     ) -> None:
@@ -115,6 +117,7 @@ class Comm:
         self.me, self.config_digest = me, config_digest
         self.incarnation = secrets.randbits(INCARNATION_BITS)
         self.keyring, self._heartbeat, self._version = keyring, heartbeat, version
+        self._build = build
         self._clock_ms, self._on_event, self._runs_ms = clock_ms, on_event, runs_ms
         self.on_rpc: Callable[[NodeId, RpcMessage], None] = lambda _sender, _message: None
         self._tally = Tally()
@@ -401,6 +404,7 @@ class Comm:
             runs_ms=self._runs_ms,
             grants_since=self._standing_grants.since(name) if self._embedded_report is NO_REPORT else None,
             opens=max(self.keyring.wire),
+            build=self._build,
         )
 
     def _handle_heartbeat(self, event: HeartbeatHeard, frame: HeartbeatFrame) -> None:

@@ -74,3 +74,4 @@ class PeerInfo:
     incarnation: int
     keys: tuple[bytes, ...]  # The IDs of the peer's cluster keys, the active key first.
     vocabulary: int = FIRST_VERSION  # The peer's protocol version.
+    build: int = 0  # The peer's `agent.package_build`.

@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from agent import package_build
 from agent.aws.metadata import Machine
 from agent.aws.session import AwsSession
 from agent.comm.comm import Comm
@@ -182,6 +183,7 @@ class Agent:
         platform: Platform,
     ) -> None:
         self.me, self.config, self.version = me, config, version
+        self.build = package_build()
         self._secrets = config.secrets
         self.keyring, self._platform = keyring, platform
         self.state_dir = state_dir
@@ -342,6 +344,7 @@ class Agent:
             heartbeat=config.cluster.heartbeat,
             config_digest=config.digest,
             version=self.version,
+            build=self.build,
             clock_ms=boottime_ms,
             on_event=self.feed,
             runs_ms=config.cluster.runs_ms,

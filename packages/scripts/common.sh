@@ -14,17 +14,25 @@ has_systemd() { # False in a chroot or a container.
     [ -d /run/systemd/system ]
 }
 
-# Fail if preflight.py refuses the installation. The build sets the three variables in preinst and pre. A check that
-# cannot run does not refuse, because this package may be the repair of a broken installation.
-check_preconditions() {
+# Run the Python program $1 with the other arguments, and fail if it refuses the installation. A check that cannot run
+# does not refuse, because this package may be the repair of a broken installation.
+run_check() {
+    program=$1
+    shift
     for python in /opt/kagemusha/bin/python python3; do
         "$python" -I -S -c '' 2>/dev/null || continue
         code=0
-        printf '%s' "$preflight" | timeout 60 "$python" -I -S - "$oldest_release" || code=$?
+        printf '%s' "$program" | timeout 60 "$python" -I -S -B - "$@" || code=$?
         [ $code -ne 3 ] || return 1
-        [ $code -eq 0 ] || echo "kagemusha: the check for older agents failed. The installation continues." >&2
+        [ $code -eq 0 ] || echo "kagemusha: a check of this host failed. The installation continues." >&2
         return 0
     done
+}
+
+# The build sets these variables in preinst and pre.
+check_preconditions() {
+    run_check "$preflight" "$oldest_release"
+    run_check "$user_kits" "$python_version" "$bundled_distributions" "$standard_modules"
 }
 
 # Warn if this node owns a hierarchy whose standbys have not been upgraded yet. The upgrade continues regardless.
@@ -35,7 +43,9 @@ try:
     status = json.load(sys.stdin)
     version = status["version"]
     owned = [hierarchy for hierarchy in status["hierarchies"] if hierarchy["owner"] == status["node"]]
-    same = {node["name"] for node in status["nodes"] if node["standing"] == "alive" and node["version"] == version}
+    builds = {node["name"]: (node["version"], node.get("build")) for node in status["nodes"]}
+    own = builds[status["node"]]
+    same = {node["name"] for node in status["nodes"] if node["standing"] == "alive" and builds[node["name"]] == own}
     older = ", ".join(sorted({name for hierarchy in owned for name in hierarchy["nodes"]} & same))
     names = ", ".join(hierarchy["name"] for hierarchy in owned)
 except (ValueError, LookupError):

@@ -96,8 +96,12 @@ def is_agent_running() -> bool:
 
 def installed_version() -> str:
     """Return the version of the installed package, or "" if there is none."""
-    for path in INSTALLATION.glob("lib/python*/site-packages/kagemusha-*.dist-info"):
-        return path.stem.partition("-")[2]
+    for libraries in (
+        "lib/kagemusha",
+        "lib/python*/site-packages",
+    ):  # The second is that of 0.8.0 and earlier.
+        for path in INSTALLATION.glob(f"{libraries}/kagemusha-*.dist-info"):
+            return path.stem.partition("-")[2]
     return ""
 
 

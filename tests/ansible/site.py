@@ -28,7 +28,6 @@ from tests.machines.machine import PROJECT, Machine, wait_until
 from tests.machines.network import Device, Network
 from tests.machines.reference import KAGE
 from tests.packaging import build_cache
-from tests.packaging.conftest import PYTHON
 from tests.systemd.systemd_container import SystemdContainer
 from tests.systemd.test_guided_setup import DROP_INS, GUARD
 
@@ -151,7 +150,7 @@ class Site:
             (unit,) = tree.glob("**/system/kagemusha.service")
             text = re.sub(r"(?m)^ExecStart=.*", "ExecStart=/bin/false", unit.read_text())
             unit.write_text(re.sub(r"(?m)^RestartSec=.*", "RestartSec=5s", text))
-        target = BuildTarget(python=PYTHON, machine=platform.machine())
+        target = BuildTarget(machine=platform.machine())
         return build_deb(tree, version, target, epoch="0", out=self.folder)
 
     def play(

@@ -2,7 +2,9 @@
 
 import argparse
 import json
+import platform
 import socket
+import ssl
 import stat
 import tomllib
 from collections.abc import Iterator
@@ -111,8 +113,9 @@ def test_version_is_printed_as_text_and_json(capsys: pytest.CaptureFixture[str])
     assert main(["version"]) == 0
     assert main(["version", "--json"]) == 0
     text, _, report = capsys.readouterr().out.partition("\n")
-    assert text == f"kage {version()}"
-    assert json.loads(report) == {"version": version()}
+    python, openssl = platform.python_version(), ssl.OPENSSL_VERSION.split()[1]
+    assert text == f"kage {version()} (Python {python}, OpenSSL {openssl})"
+    assert json.loads(report) == {"version": version(), "build": 0, "python": python, "openssl": openssl}
     with pytest.raises(SystemExit) as ended:
         main(["--version"])
     assert ended.value.code == 0

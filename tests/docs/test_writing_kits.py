@@ -47,7 +47,7 @@ def test_generated_kit_matches_page_passes_contract_tests_and_runs_actions(tmp_p
     made = tmp_path / "symlink"
     code, said = kage("new", "symlink")
     assert code == 0
-    assert said.endswith(f"pip --python /opt/kagemusha/bin/python install --no-deps {made}\n")
+    assert said.endswith(f"/opt/kagemusha/bin/python -m pip install --no-deps {made}\n")
     introduction = PAGE.read_text().partition("## Implement the actions")[0]
     assert re.findall(r"```python\n(.*?)```", introduction, re.DOTALL) == [
         (made / "symlink_kit/__init__.py").read_text()

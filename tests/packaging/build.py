@@ -1,4 +1,4 @@
-"""Build the wheel, the staged tree and the Debian package of the current sources: `build.py OUT 3.11`.
+"""Build the wheel, the staged tree and the Debian package of the current sources: `build.py OUT`.
 
 `packages` is imported from that source tree, so a released version is packaged by its own code.
 The packaging tests run this script.
@@ -6,7 +6,6 @@ The packaging tests run this script.
 
 import os
 import platform
-import shutil
 import sys
 from pathlib import Path
 from types import ModuleType
@@ -24,19 +23,23 @@ def _first_defined(module: ModuleType, *names: str) -> Any:
     return next(getattr(module, name) for name in names if hasattr(module, name))
 
 
-def main(out: Path, python: str) -> None:
-    """Write the wheel, the staged tree and the Debian package for a version of Python to `out`."""
+def main(out: Path) -> None:
+    """Write the wheel, the staged tree and the Debian package to `out`."""
     epoch = source_date_epoch()
     wheel = build_wheel(out, epoch)
     kind = _first_defined(targets, "BuildTarget", "MachineKind", "Target")
-    target = kind(python=python, machine=platform.machine())
+    if "python" in kind.__dataclass_fields__:  # A package of 0.8.0 or earlier uses the distribution's Python.
+        python = Path("/usr/bin/python3").resolve()
+        target = kind(python=python.name.removeprefix("python"), machine=platform.machine())
+        # These releases search only PATH for it, and select their dependencies for the Python that runs pip.
+        os.environ |= {"PATH": f"{python.parent}:{os.environ['PATH']}", "PIP_PYTHON": str(python)}
+    else:
+        target = kind(machine=platform.machine())
     (tree := out / "tree").mkdir()
-    # The releases would select their dependencies for the Python that runs this script.
-    os.environ["PIP_PYTHON"] = shutil.which(f"python{python}") or sys.executable
     stage(tree, wheel, target, epoch)
     version = _first_defined(wheels, "wheel_version", "version_of")(wheel)
     build_deb(tree, version, target, epoch=epoch, out=out)
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), sys.argv[2])
+    main(Path(sys.argv[1]))

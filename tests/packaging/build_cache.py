@@ -14,13 +14,14 @@ from collections.abc import Callable
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from packages.target import ROOT, SYSTEM_PROGRAMS, find_distribution_python
+from packages.target import ROOT
 from tests.released.checkout import require_commit
 
 CACHE_DIR = ROOT / "build/packages"
 SOURCES = (
     *("agent", "docs", "examples", "packages", "recovery_kits", "requirements/runtime.lock", "systemd"),
     *("CHANGELOG.md", "LICENSE", "README.md", "pyproject.toml", "tests/packaging/build.py"),
+    *("requirements/interpreter.json", "requirements/interpreter.py"),
 )
 BUILD_TIMEOUT_S = 500.0
 MAX_UNUSED_S = 3_600.0  # An outdated build is kept for this long, because a running test may still use it.
@@ -79,10 +80,8 @@ def _source_digest() -> str:
 
 
 def _build(source: Path, out: Path) -> None:
-    argv = (sys.executable, str(Path(__file__).with_name("build.py")), str(out), find_distribution_python())
-    # A release searches only PATH for the distribution's Python.
-    path = f"{SYSTEM_PROGRAMS}:{os.environ['PATH']}"
-    environment = {**os.environ, "PYTHONPATH": str(source), "PATH": path}
+    argv = (sys.executable, str(Path(__file__).with_name("build.py")), str(out))
+    environment = {**os.environ, "PYTHONPATH": str(source)}
     done = subprocess.run(
         argv,
         cwd=source,

@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 
 from packages.deb import build_deb
+from packages.python import HOME, PROGRAM
 from packages.rpm import build_rpm
-from packages.target import BuildTarget, find_distribution_python
+from packages.target import BuildTarget
 from packages.wheel import source_date_epoch, wheel_version
 from tests.packaging import build_cache
 from tests.packaging.scratch import ScratchRoot
 from tests.support.capabilities import CLONE, MOUNTS, NAMESPACES, installed, program, require
 
-PYTHON = find_distribution_python()
 PackageBuilder = Callable[..., Path]
 
 
@@ -41,10 +41,15 @@ class BuildArtifacts:
         return build(self.tree, version, self.target, epoch=self.epoch, out=self.out)
 
     def without_libraries(self) -> BuildArtifacts:
-        """Return a copy without site-packages, for tests that install the package but do not run it."""
+        """Return a copy without the interpreter and the libraries, for tests that do not run `kage`.
+
+        The maintainer scripts get the host's Python instead.
+        """
         tree = self.out / "bare"
         if not tree.exists():
-            shutil.copytree(self.tree, tree, symlinks=True, ignore=shutil.ignore_patterns("site-packages"))
+            large = {str(self.tree / HOME): ["lib", "include"], str(self.tree / HOME / "bin"): ["python3.15"]}
+            shutil.copytree(self.tree, tree, symlinks=True, ignore=lambda folder, _: large.get(folder, []))
+            (tree / HOME / PROGRAM).symlink_to("/usr/bin/python3")
         return dataclasses.replace(self, tree=tree)
 
 
@@ -89,10 +94,10 @@ def versions(built: BuildArtifacts, manager: PackageManager) -> tuple[Path, Path
 
 @pytest.fixture(scope="session")
 def built(tmp_path_factory: pytest.TempPathFactory) -> BuildArtifacts:
-    require(CLONE, program("dpkg-deb"), program("rpmbuild"))
+    require(CLONE, program("dpkg-deb"), program("rpmbuild"), program("eu-strip"))
     folder = build_cache.current()
     (wheel,), (deb,) = folder.glob("*.whl"), folder.glob("*.deb")
-    target = BuildTarget(python=PYTHON, machine=platform.machine())
+    target = BuildTarget(machine=platform.machine())
     return BuildArtifacts(
         wheel, deb, folder / "tree", target, source_date_epoch(), tmp_path_factory.mktemp("dist")
     )
@@ -100,6 +105,6 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> BuildArtifacts:
 
 @pytest.fixture
 def root(tmp_path: Path) -> Iterator[ScratchRoot]:
-    require(MOUNTS, NAMESPACES, installed(f"/usr/bin/python{PYTHON}"))
+    require(MOUNTS, NAMESPACES, installed("/usr/bin/python3"))
     with ScratchRoot(tmp_path) as root:
         yield root

@@ -29,7 +29,7 @@ def test_demo_from_wheel_fails_over_as_ordinary_user_without_unshare(built: Buil
         (top := Path(name)).chmod(0o755)
         (tmp := top / "tmp").mkdir()
         tmp.chmod(0o1777)
-        environment = Environment(top / "environment", built.tree, built.target.find_interpreter())
+        environment = Environment(top / "environment", built.tree)
         environment.pip_install("--no-deps", "--no-index", str(built.wheel))
         programs = environment.home / "bin"
         deny_unshare = [programs / "python", "-c", DENY_UNSHARE, str(UNSHARE[platform.machine()])]

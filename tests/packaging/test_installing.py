@@ -89,12 +89,12 @@ def test_upgrading_owner_before_standby_prints_warning(
     root: ScratchRoot, manager: PackageManager, versions: tuple[Path, Path]
 ) -> None:
     older, newer = versions
-    for standby, warned in (("0.9.0rc1", True), ("0.9.0", False)):
+    for version, build, warned in (("0.9.0rc1", 1, True), ("0.9.0", 1, False), ("0.9.0rc1", 2, False)):
         root.run(f"{manager.install} {root.copy_in(older)}")
         root.fake_systemd("active")
-        report = structs.replace(
-            status(), version="0.9.0rc1", nodes=[structs.replace(peer(), version=standby)]
-        )
+        own = structs.replace(peer(), name="db-01", standing="self", version="0.9.0rc1", build=1)
+        nodes = [own, structs.replace(peer(), version=version, build=build)]
+        report = structs.replace(status(), version="0.9.0rc1", nodes=nodes)
         agent = f"#!/bin/sh\ncat <<'END'\n{msgspec.json.encode(report).decode()}\nEND"
         root.run('printf %s "$1" >/opt/kagemusha/bin/kage', agent)
         said = root.run(f"{manager.upgrade} {root.copy_in(newer)}")

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from packages.python import HOME, LIBRARIES
 from packages.target import ROOT
-from packages.tree import VENV_PATH
 from packages.wheel import build_sdist, source_date_epoch, wheel_version
 from tests.packaging.conftest import BuildArtifacts
 from tests.packaging.pages import build_check
@@ -31,17 +31,16 @@ class Environment:
     file.
     """
 
-    def __init__(self, home: Path, tree: Path, python: str) -> None:
+    def __init__(self, home: Path, tree: Path) -> None:
         self.home = home
         pins = re.findall(r"^[\w.-]+==[^ ;]+", (ROOT / "requirements/build.lock").read_text(), re.MULTILINE)
         (constraint := home.with_suffix(".constraint")).write_text("\n".join(pins))
         # Pin the build dependencies too. Set both variables, because pip 25.3 changed which one it reads.
         self._pinned = dict.fromkeys(("PIP_CONSTRAINT", "PIP_BUILD_CONSTRAINT"), str(constraint))
-        self._run(python, "-m", "venv", "--without-pip", str(home))
-        (libraries,) = tree.glob(f"{VENV_PATH}/lib/*/site-packages")
+        self._run(sys.executable, "-m", "venv", "--without-pip", str(home))
         (into,) = home.glob("lib/*/site-packages")
-        ours = shutil.ignore_patterns("agent", "recovery_kits", "kagemusha-*")
-        shutil.copytree(libraries, into, ignore=ours, dirs_exist_ok=True)
+        ours = shutil.ignore_patterns("agent", "recovery_kits", "kagemusha-*", "pip", "pip-*")
+        shutil.copytree(tree / HOME / LIBRARIES, into, ignore=ours, dirs_exist_ok=True)
 
     def pip_install(self, *what: str, pinned: bool = False) -> None:
         """Run `pip install` in the environment, with locked build dependencies if `pinned` is set."""
@@ -55,9 +54,7 @@ class Environment:
 
 @pytest.fixture(scope="session")
 def environment(built: BuildArtifacts, tmp_path_factory: pytest.TempPathFactory) -> Environment:
-    return Environment(
-        tmp_path_factory.mktemp("pip") / "environment", built.tree, built.target.find_interpreter()
-    )
+    return Environment(tmp_path_factory.mktemp("pip") / "environment", built.tree)
 
 
 def assert_installation_works(root: ScratchRoot, environment: Environment, version: str) -> None:

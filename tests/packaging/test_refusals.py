@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.packaging.conftest import PYTHON, PackageManager
+from tests.packaging.conftest import PackageManager
 from tests.packaging.scratch import ScratchRoot
 from tests.support.capabilities import program, require
 
@@ -68,9 +68,7 @@ class Host:
         self.spawn(*prefix, "nbdkit", *arguments, creates=pid_file)
 
     def set_installed_version(self, version: str) -> None:
-        self.root.run(
-            f"mkdir -p /opt/kagemusha/lib/python{PYTHON}/site-packages/kagemusha-{version}.dist-info"
-        )
+        self.root.run(f"mkdir -p /opt/kagemusha/lib/python3.11/site-packages/kagemusha-{version}.dist-info")
 
     def assert_refused(self, *expected: str) -> None:
         """Assert that an upgrade fails with the `expected` texts, and changes nothing."""

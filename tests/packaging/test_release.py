@@ -6,30 +6,38 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from cyclonedx.schema import SchemaVersion
+from cyclonedx.validation.json import JsonStrictValidator
 from packaging.utils import canonicalize_name
 
 from packages import __main__ as builder
 from packages import audit
 from packages.papers import sign, write_checksums, write_sbom
-from packages.target import ROOT
+from packages.target import ROOT, RUNTIME_LOCK
 from packages.wheel import wheel_version
+from requirements.interpreter import Pin
 from tests.packaging.conftest import BuildArtifacts
 
 
 def test_sbom_lists_every_installed_library_at_locked_version(built: BuildArtifacts, tmp_path: Path) -> None:
     version = wheel_version(built.wheel)
-    document = json.loads(write_sbom(built.tree, version, built.epoch, tmp_path).read_text())
-    assert document["bomFormat"] == "CycloneDX"
+    text = write_sbom(built.tree, version, built.target, epoch=built.epoch, out=tmp_path).read_text()
+    document = json.loads(text)
+    assert JsonStrictValidator(SchemaVersion.from_version(document["specVersion"])).validate_str(text) is None
     assert document["metadata"]["component"]["version"] == version
     named = {(canonicalize_name(each["name"]), each["version"]) for each in document["components"]}
     there = {
         (canonicalize_name(each.name.split("-")[0]), each.name.removesuffix(".dist-info").split("-")[1])
-        for each in built.tree.glob("opt/kagemusha/lib/*/site-packages/*.dist-info")
+        for each in built.tree.glob("opt/kagemusha/lib/kagemusha/*.dist-info")
         if not each.name.startswith("kagemusha-")
     }
-    lock = (ROOT / "requirements/runtime.lock").read_text()
-    assert named == there
-    assert named <= set(re.findall(r"^([\w.-]+)==([^ ;]+)", lock, re.MULTILINE))
+    lock = RUNTIME_LOCK.read_text()
+    pinned = {(archive.name, archive.version) for archive in Pin.read().archives[built.target.machine]}
+    assert {"python", "openssl"} <= dict(pinned).keys()
+    assert named == there | pinned
+    assert {library for library in there if library[0] != "pip"} <= set(
+        re.findall(r"^([\w.-]+)==([^ ;]+)", lock, re.MULTILINE)
+    )
     assert "boto3" in {each["name"] for each in document["components"] if each["licenses"]}
 
 
@@ -79,6 +87,7 @@ def test_audit_without_network_reports_not_audited(
 ) -> None:
     for name in ("http_proxy", "https_proxy", "HTTP_PROXY", "HTTPS_PROXY"):
         monkeypatch.setenv(name, "http://127.0.0.1:9")  # Nothing listens on this port.
+    monkeypatch.setenv("CONDA_CHANNEL", "http://127.0.0.1:9/conda-forge")
     assert audit.main([]) == 3
     assert "NOT AUDITED" in capsys.readouterr().err
     assert audit.main(["--if-reachable"]) == 0
@@ -90,13 +99,14 @@ def test_audit_passes_only_without_known_vulnerabilities(
     monkeypatch: pytest.MonkeyPatch, found: int, code: int
 ) -> None:
     def pip_audit(*words: str) -> subprocess.CompletedProcess[str]:
-        about_the_lock = str(audit.LOCK) in words
+        about_the_lock = str(RUNTIME_LOCK) in words
         assert ("--strict" in words) == about_the_lock  # A library unknown to PyPI must fail the audit.
         said = "" if about_the_lock else "urllib3 1.24.1 PYSEC-2019-133 CVE-2019-11324"
         return subprocess.CompletedProcess(words, found if about_the_lock else 1, said, "")
 
     monkeypatch.setattr(audit, "_pip_audit", pip_audit)
-    assert audit.main([]) == code
+    monkeypatch.setattr(Pin, "find_newest", lambda pin: pin)
+    assert audit.main([]) == audit.main(["--if-reachable"]) == code
 
 
 def test_release_is_aborted_without_successful_audit(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

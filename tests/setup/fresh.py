@@ -69,8 +69,8 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument(
         "targets",
         nargs="*",
-        default=["demo", "test"],
-        help="make targets to run in order, each optionally with variables (default: demo test)",
+        default=["python", "demo", "test"],
+        help="make targets to run in order, each optionally with variables (default: python demo test)",
     )
     options = parser.parse_args(argv)
     if os.geteuid() != 0:

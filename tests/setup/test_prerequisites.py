@@ -19,10 +19,9 @@ DNF = "sudo dnf install -y"
 PYTHON = """
 case "$*" in
 -V) echo Python 3.{minor}.2 ;;
-*ensurepip) {ensurepip} ;;
-*-venv*) echo python3.{minor}-venv ;;
-*version_info*) [ {minor} -ge 11 ] ;;
-*) echo "${{0##*/}} $*" ;;
+*"== 15"*) {ensurepip} && [ {minor} = 15 ] ;;
+*">= 10"*) {ensurepip} && [ {minor} -ge 10 ] ;;
+*) echo "$0 $*" ;;
 esac
 """
 
@@ -30,13 +29,11 @@ esac
 class Host:
     """A host with a checkout, on which an ordinary user runs the setup script."""
 
-    def __init__(self, folder: Path, *programs: str, release: str = "") -> None:
+    def __init__(self, folder: Path, *programs: str) -> None:
         self.folder = folder
         for name in ("bin", "requirements", ".git"):
             (folder / name).mkdir()
         (folder / "bin/dirname").symlink_to(shutil.which("dirname") or "dirname")
-        platform, _, version = release.partition(" ")
-        (folder / "os-release").write_text(f'PLATFORM_ID="platform:{platform}"\nVERSION_ID="{version}"\n')
         self.add("id", "echo 1000")
         for program in programs:
             self.add(program, "exit 1")
@@ -50,11 +47,16 @@ class Host:
         """Install a stand-in for Python, which prints its arguments instead of running a script."""
         self.add(program, PYTHON.format(minor=minor, ensurepip="true" if has_venv else "false"))
 
+    def prepare_download(self) -> None:
+        """Add stand-ins for the conda client's Python, and for the interpreter that it then installs."""
+        for name in ("build/conda/bin", ".python/bin"):
+            (self.folder / name).mkdir(parents=True)
+        self.add_python(15, "../fetched")
+        self.add("../build/conda/bin/python", 'echo "conda $*"; /bin/cp fetched .python/bin/python3.15')
+
     def set_up(self, target: str, **variables: str) -> subprocess.CompletedProcess[str]:
         """Run the setup script, with this host's files in the place of the real ones."""
         text = (PROJECT / "requirements/bootstrap.sh").read_text()
-        text = text.replace("/usr/bin/python3", str(self.folder / "bin/python3"))
-        text = text.replace("/etc/os-release", str(self.folder / "os-release"))
         command = ["/bin/sh", "-c", text, str(self.folder / "requirements/bootstrap.sh"), target]
         environment = {"PATH": str(self.folder / "bin"), **variables}
         return subprocess.run(
@@ -69,76 +71,52 @@ class Host:
         return str(command)
 
 
-@pytest.mark.parametrize(("minor", "venv"), [(0, "python3-venv"), (13, "python3.13-venv")])
-def test_bare_debian_gets_one_command_for_all_build_tools(tmp_path: Path, minor: int, venv: str) -> None:
-    host = Host(tmp_path, "apt-get", "dpkg-deb")
-    if minor:
-        host.add_python(minor, has_venv=False)
-    assert host.read_advice("packages") == f"{APT} {venv} git make"
-
-
 @pytest.mark.parametrize(
-    ("release", "python"),
+    ("system", "minor", "missing"),
     [
-        ("al2023 2023", "python3.11"),
-        ("el9 9.2", "python3.11"),
-        ("el9 9.4", "python3.12"),
-        ("el9 9.7", "python3.12"),
-        ("el9 9.8", "python3.14"),
-        ("el9 9.10", "python3.14"),
-        ("el9 9", "python3.14"),  # CentOS Stream has no minor version.
+        ("Debian, Ubuntu", 0, "python3-venv git make elfutils"),
+        ("Debian, Ubuntu", 13, "python3-venv git make elfutils"),
+        ("Amazon Linux 2023, RHEL 9", 9, "python3.11 git make elfutils rpm-build"),
+        ("RHEL 10", 12, "git make elfutils rpm-build"),
     ],
 )
-def test_bare_rpm_host_gets_one_command_with_supported_python(
-    tmp_path: Path, release: str, python: str
-) -> None:
-    host = Host(tmp_path, "dnf", release=release)
-    host.add_python(9)
-    assert host.read_advice("packages") == f"{DNF} {python} git make rpm-build"
-
-
-@pytest.mark.parametrize(
-    ("system", "release", "minor"),
-    [
-        ("Debian, Ubuntu", "", 0),
-        ("Amazon Linux 2023", "al2023 2023", 9),
-        ("RHEL 9", "el9 9.8", 9),
-        ("RHEL 10", "el10 10.0", 12),
-    ],
-)
-def test_manual_installs_all_that_setup_asks_for(
-    tmp_path: Path, system: str, release: str, minor: int
-) -> None:
-    host = Host(tmp_path, *(["dnf"] if release else ["apt-get", "dpkg-deb"]), release=release)
+def test_bare_host_gets_one_command_which_the_manual_includes(tmp_path, system, minor, missing) -> None:
+    is_debian = "Debian" in system
+    host = Host(tmp_path, *(["apt-get", "dpkg-deb"] if is_debian else ["dnf"]))
     if minor:
-        host.add_python(minor)
-    packages = host.read_advice("packages").removeprefix(APT).removeprefix(DNF).split()
+        host.add_python(minor, has_venv=not is_debian)
+    assert host.read_advice("packages") == f"{APT if is_debian else DNF} {missing}"
     page = (PROJECT / "docs/reference/packages.md").read_text()
     (line,) = re.findall(rf"(?m)^\| {system} \| `(.*?)`", page)
-    assert set(packages) <= set(line.split())
+    assert set(missing.split()) <= set(line.split())
 
 
-@pytest.mark.parametrize(
-    ("manager", "advice"), [("apt-get", f"{APT} python3.11-venv"), ("dnf", f"{DNF} python3.11")]
-)
-def test_outdated_python_is_rejected_with_upgrade_hint(tmp_path: Path, manager: str, advice: str) -> None:
-    host = Host(tmp_path, manager)
-    host.add_python(9)
-    assert "Python 3.11 or newer is needed, and python3 is Python 3.9.2" in host.set_up("demo").stderr
-    assert host.read_advice("demo") == advice
+def test_older_python_is_rejected_in_one_sentence_until_make_python_has_run(tmp_path: Path) -> None:
+    host = Host(tmp_path, "apt-get")
+    host.add_python(14)
+    host.prepare_download()
+    done = host.set_up("test")
+    assert (done.returncode, done.stdout) == (1, "")
+    assert re.fullmatch(
+        r"setup: Python 3\.15 .* python3 is Python 3\.14\.2, .*`make python`.*\n", done.stderr
+    )
+    assert "--require-hashes" in host.set_up("python").stdout
+    assert host.set_up("test").stdout == ".python/bin/python3.15 -B requirements/prepare.py test\n"
 
 
-def test_rhel_9_uses_retired_python_only_if_it_has_no_other(tmp_path: Path) -> None:
-    host = Host(tmp_path, "dnf", "git", "make", "rpmbuild", release="el9 9.8")
-    host.add_python(9)
-    for minor in (11, 12, 14, 15):
-        host.add_python(minor, f"python3.{minor}")
-        assert host.set_up("packages").stdout == f"python3.{minor} -B requirements/prepare.py packages\n"
+@pytest.mark.parametrize(("minor", "python"), [(11, ".python/bin/python3.15"), (15, "bin/python3")])
+def test_build_fetches_python_only_if_the_host_lacks_it(tmp_path: Path, minor: int, python: str) -> None:
+    host = Host(tmp_path, "dnf", "git", "make", "eu-strip", "rpmbuild")
+    host.add_python(minor)
+    host.prepare_download()
+    output = host.set_up("packages").stdout
+    assert output.endswith(f"{python} -B requirements/prepare.py packages\n")
+    assert ("requirements/interpreter.py" in output) is (minor != 15)
 
 
 def test_build_without_history_needs_no_git(tmp_path: Path) -> None:
-    host = Host(tmp_path, "apt-get", "dpkg-deb", "make")
-    host.add_python(11)
+    host = Host(tmp_path, "apt-get", "dpkg-deb", "make", "eu-strip")
+    host.add_python(15)
     assert host.read_advice("packages") == f"{APT} git"
     assert host.set_up("packages", SOURCE_DATE_EPOCH="1").returncode == 0
     (tmp_path / ".git").rmdir()
@@ -147,8 +125,8 @@ def test_build_without_history_needs_no_git(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("succeeds", [True, False])
 def test_root_installs_all_build_tools_with_one_command(tmp_path: Path, succeeds: bool) -> None:
-    host = Host(tmp_path, "dpkg-deb")
-    host.add_python(11)
+    host = Host(tmp_path, "dpkg-deb", "eu-strip")
+    host.add_python(15)
     host.add("id", "echo 0")
     install = 'for name in git make; do /bin/ln -s id "bin/$name"; done' if succeeds else "exit 100"
     host.add("apt-get", f'echo "$*" >>calls; [ "$1" = update ] || {install}')

@@ -17,6 +17,7 @@ from packaging.requirements import Requirement
 from packaging.version import Version
 
 from requirements import prepare
+from requirements.interpreter import PYTHON_VERSION
 from tests.machines.machine import PROJECT
 from tests.setup.index import Index, installed_uv, pinned, wheel
 
@@ -202,18 +203,10 @@ def test_path_not_encodable_in_locale_is_rejected_with_remedy(new: Path, tmp_pat
     assert "set LC_ALL=C.UTF-8" in done.stderr
 
 
-def test_missing_wheel_for_newer_python_is_reported_in_one_line(monkeypatch):
-    monkeypatch.setattr(prepare, "NEWEST_PYTHON", (3, 10))
-    with pytest.raises(prepare.SetupError, match=r"^.* no wheels for .*; install python3\.10 and retry$"):
-        prepare.fetch(("sh", "-c", "echo 'pyyaml has no usable wheels' >&2; exit 1"), os.environ)
-
-
-def test_newest_supported_python_is_the_same_everywhere():
-    minor = prepare.NEWEST_PYTHON[1]
-    assert f"for newest in {minor} " in (PROJECT / "requirements/bootstrap.sh").read_text()
-    assert f"for python in python3.{minor} " in (PROJECT / "requirements/bootstrap.sh").read_text()
-    assert (PROJECT / ".python-version").read_text() == f"3.{minor}\n"
-    assert f"Python :: 3.{minor}" in (PROJECT / "pyproject.toml").read_text()
+def test_python_version_is_the_same_everywhere():
+    assert f"python{PYTHON_VERSION} python3 " in (PROJECT / "requirements/bootstrap.sh").read_text()
+    assert (PROJECT / ".python-version").read_text() == f"{PYTHON_VERSION}\n"
+    assert f'requires-python = ">={PYTHON_VERSION}"' in (PROJECT / "pyproject.toml").read_text()
 
 
 def test_uv_inherits_pip_settings_unless_its_own_variables_are_set() -> None:
@@ -247,11 +240,6 @@ def test_every_target_has_lock_files_and_detectable_debian_packages(target: str)
     needs = prepare.resolve_dependencies(TABLE, [target], root=True)
     assert all((PROJECT / f"requirements/{name}.lock").exists() for name in needs.locks + needs.source)
     assert {*needs.debian, *needs.optional} <= set(TABLE["known-by"])
-
-
-def test_only_python_headers_get_a_versioned_package_name() -> None:
-    absent = {"python3-dev": ["/absent"], "python3-pysyncobj": ["/absent"]}
-    assert prepare.missing_packages(list(absent), absent) == [f"{prepare.PYTHON}-dev", "python3-pysyncobj"]
 
 
 def test_demo_needs_no_compiler_emulator_or_documentation_tools() -> None:

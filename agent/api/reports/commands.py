@@ -104,3 +104,4 @@ class UpgradeStep(msgspec.Struct, frozen=True, kw_only=True):
     runs: list[str]  # The hierarchies that the node owns.
     commands: list[str]  # The commands to run on the node.
     why_not: str = ""  # The reason why the node is skipped and has no commands.
+    build: int = 0  # The build of `version` that the node runs, or 0 if it is unknown.

@@ -56,6 +56,7 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     maintenance: MaintenanceView | None = None  # None if the node is not in maintenance.
     heard_time: float | None = None  # Time of the last heartbeat from a node that is lost or has left.
     lacks_arbiter: bool = False  # The node reports that the arbiter is unavailable to it.
+    build: int = 0  # The N of the node's package `VERSION-N+py3.15`. It is 0 without a package, and in 0.8.0.
 
 
 class ResourceOnNode(msgspec.Struct, frozen=True, kw_only=True):

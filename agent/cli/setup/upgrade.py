@@ -82,7 +82,7 @@ def _upgrade_warnings(status: StatusReport, active: ConfigReport, package: str) 
         return lines
     if missing := sorted(kinds.difference(kits())):  # An unpacked package has only the built-in kits.
         cause = f"this command lacks the kit {', '.join(missing)}"
-        command = f"pip --python {shell_word(sys.executable)} install --no-deps KIT_DIRECTORY"
+        command = f"{shell_word(sys.executable)} -m pip install --no-deps KIT_DIRECTORY"
         return [*lines, f"The required actions cannot be checked, because {cause}. Add it with: {command}"]
     try:
         config = parse(active.text, Path(active.source), kits(), None)
@@ -106,7 +106,8 @@ def _format_plan(steps: list[UpgradeStep], warnings: list[str]) -> str:
     lines = [f"# {warning}" for warning in warnings]
     for step in steps:
         runs = f"runs {', '.join(step.runs)}" if step.runs else "runs no hierarchies"
-        head = f"# {step.node}, {step.version or 'version unknown'}, {runs}"
+        build = f" build {step.build}" if step.build else ""
+        head = f"# {step.node}, {step.version or 'version unknown'}{build}, {runs}"
         lines += [f"{head}: {step.why_not}" if step.why_not else head, *step.commands]
     if steps:
         lines.append(

@@ -51,7 +51,7 @@ def make_kit(options: Namespace) -> int:
         file.write_text(Template((TEMPLATES / f"{template}.in").read_text()).substitute(substitutions))
     text = (
         f"Created a kit with tests in {folder.absolute()}. Start with {module}/__init__.py and README.md.\n"
-        f"Install it on every node: pip --python {shell_word(AGENTS_PYTHON)} "
+        f"Install it on every node: {AGENTS_PYTHON} -m pip "
         f"install --no-deps {shell_word(folder.absolute())}"
     )
     if options.json:

@@ -5,8 +5,10 @@ import sys
 import tomllib
 from argparse import Namespace
 from pathlib import Path
+lazy from platform import python_version
+lazy from ssl import OPENSSL_VERSION
 
-from agent import version
+from agent import package_build, version
 from agent.cli.parser import KEY_FILE
 from agent.system.text import one_line
 from agent.terminal import exits
@@ -102,9 +104,11 @@ def replay_journal(options: Namespace) -> int:
 
 
 def show_version(options: Namespace) -> int:
-    """Run `kage version`: print the installed version of Kagemusha."""
+    """Run `kage version`: print the versions of Kagemusha, of its Python, and of that Python's OpenSSL."""
+    build, openssl = package_build(), OPENSSL_VERSION.split()[1]
     if options.json:
-        print_json({"version": version()})
+        print_json({"version": version(), "build": build, "python": python_version(), "openssl": openssl})
     else:
-        sys.stdout.write(f"kage {version()}\n")
+        package = f"build {build}, " if build else ""
+        sys.stdout.write(f"kage {version()} ({package}Python {python_version()}, OpenSSL {openssl})\n")
     return exits.OK

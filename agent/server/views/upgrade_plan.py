@@ -19,7 +19,7 @@ from agent.plan.outcome import HierarchyOutcome
 from agent.services.what_if import IncidentSimulator
 from agent.system.manual import page
 
-_VERSION = re.compile(r"kagemusha[_-](?P<version>.+?)-\d+\+py")  # Matches the file name of a package.
+_PACKAGE_NAME = re.compile(r"kagemusha[_-](?P<version>.+?)-(?P<build>\d{1,18})\+py")
 # The major and minor number of the oldest release that a cluster may mix with this one.
 OLDEST_SUPPORTED_RELEASE = min(
     release for release, version in RELEASED_VERSIONS.items() if version >= OLDEST_SUPPORTED_VERSION
@@ -46,11 +46,12 @@ def upgrade_steps(status: StatusReport, package: str) -> Iterator[UpgradeStep]:
             skip_reason = "the cluster cannot change to this package node by node"
         elif node.standing not in REACHABLE:
             skip_reason = "the node's agent is unreachable; upgrade the node when it is back"
-        elif _runs_version(node, package):
+        elif _compare_builds(node, package) == 0:
             skip_reason = "the node already runs this version"
         yield UpgradeStep(
             node=node.name,
             version=node.version,
+            build=node.build,
             runs=runs[node.name],
             commands=[] if skip_reason else _commands(node, package, checks),
             why_not=skip_reason,
@@ -94,7 +95,7 @@ def format_release(release: tuple[int, ...]) -> str:
 
 def package_release(package: str) -> tuple[int, ...]:
     """Return the release in a package's file name, such as (0, 3, 0), or () if the name has none."""
-    match = _VERSION.search(package.rpartition("/")[2])
+    match = _PACKAGE_NAME.search(package.rpartition("/")[2])
     return parse_release(match["version"]) if match else ()
 
 
@@ -111,20 +112,23 @@ def _commands(node: NodeView, package: str, checks: list[str]) -> list[str]:
     # apt would read dist/FILE as the package "dist" from the release FILE.
     path = package if package.startswith(("/", "./", "../", "~")) or "://" in package else f"./{package}"
     release = package_release(package)
-    is_downgrade = bool(release) and release < parse_release(node.version)
+    is_downgrade = () < release < parse_release(node.version) or (_compare_builds(node, package) or 0) < 0
     apt = "apt install --allow-downgrades" if is_downgrade else "apt install"
     install = f"{'dnf install' if package.endswith('.rpm') else apt} {path}"
     # An older agent may load a setting with which it cannot start a resource.
     return [install, *checks, "kage ready"] if is_downgrade else [install, *checks]
 
 
-def _runs_version(node: NodeView, package: str) -> bool:
-    """Return whether the node already runs the version in the package's file name.
+def _compare_builds(node: NodeView, package: str) -> int | None:
+    """Return the package's build number minus the node's, or None unless both have the same version.
 
-    The file name spells pre-release versions with "~", so that dpkg and rpm sort them correctly.
+    The result is 0 for a node that reports no build. The file name spells pre-release versions with "~", so
+    that dpkg and rpm sort them correctly.
     """
-    match = _VERSION.search(package)
-    return match is not None and match["version"].replace("~", "") == node.version.replace(".dev", "dev")
+    match = _PACKAGE_NAME.search(package.rpartition("/")[2])
+    if match is None or match["version"].replace("~", "") != node.version.replace(".dev", "dev"):
+        return None
+    return int(match["build"]) - node.build if node.build else 0
 
 
 def upgrade_blockers(status: StatusReport, notes: Collection[str]) -> list[str]:

@@ -64,6 +64,21 @@ def test_upgrade_plan_skips_upgraded_or_unreachable_node_with_reason(
         assert [(step["why_not"], bool(step["commands"])) for step in steps] == [(why, False), ("", True)]
 
 
+@pytest.mark.parametrize(
+    ("installed", "command"),
+    [(1, "apt install ./"), (20270110, None), (20270311, "apt install --allow-downgrades ./"), (0, None)],
+)
+def test_upgrade_plan_compares_the_builds_of_one_version(kage, agent, capsys, installed, command):
+    package, before = "kagemusha_0.9.0-20270110+py3.15_amd64.deb", status()
+    builds = {"db-01": 20270110, "db-02": installed}
+    nodes = [structs.replace(node, version="0.9.0", build=builds[node.name]) for node in before.nodes]
+    agent.statuses = [structs.replace(before, nodes=nodes)]
+    assert kage("upgrade", "--plan", package, "--json") == 0
+    standby, owner = json.loads(capsys.readouterr().out)
+    assert (standby["build"], standby["commands"][:1]) == (installed, [command + package] if command else [])
+    assert owner["commands"] == []
+
+
 def test_upgrade_plan_lists_only_transient_warnings_as_blockers(
     kage: Kage, agent: FakeAgent, capsys: pytest.CaptureFixture[str]
 ) -> None:
