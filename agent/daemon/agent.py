@@ -12,7 +12,7 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -183,7 +183,6 @@ class Agent:
         platform: Platform,
     ) -> None:
         self.me, self.config, self.version = me, config, version
-        self.build = package_build()
         self._secrets = config.secrets
         self.keyring, self._platform = keyring, platform
         self.state_dir = state_dir
@@ -334,6 +333,11 @@ class Agent:
             emit=self.emit,
         )
         return OperationGate(records, view, lambda: self.config)
+
+    @cached_property
+    def build(self) -> int:
+        """Return the build number of the package from which this agent was started."""
+        return package_build()
 
     def _make_comm(self) -> Comm:
         config = self.config
