@@ -27,7 +27,7 @@ from agent.comm.codec import (
     encode_message,
     encode_report,
 )
-from agent.comm.keys import KEY_BYTES, Keyring
+from agent.comm.keys import KEY_BYTES, KEY_ID_BYTES, MAX_KEYS, Keyring
 from agent.comm.wire import (
     HEADER,
     MAX_BODY_BYTES,
@@ -198,7 +198,8 @@ def heartbeat(**fields: object) -> HeartbeatFrame:
 
 
 def test_largest_heartbeat_fits_in_one_datagram() -> None:
-    body = encode_heartbeat(heartbeat(report=msgspec.Raw(b"\xc0" * MAX_REPORT_BYTES)))
+    optional = {"keys": (b"k" * KEY_ID_BYTES,) * MAX_KEYS, "runs_ms": 2**32 - 1, "build": 99991231}
+    body = encode_heartbeat(heartbeat(report=msgspec.Raw(b"\xc0" * MAX_REPORT_BYTES), **optional))
     assert len(body) <= MAX_BODY_BYTES
 
 
