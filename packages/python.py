@@ -2,7 +2,7 @@
 
 Invariants:
 - The package's libraries are in `LIBRARIES`, which precedes site-packages in `sys.path`.
-- site-packages is a link to `KITS`, in which the package owns no file. Whatever a user installs with pip is
+- site-packages is a link to `KITS`, whose path has no version. Whatever a user installs with pip is
   therefore still there under the next version of Python.
 - The tree also runs from another directory, so that `kage upgrade --plan` works before the installation.
 """
@@ -81,6 +81,10 @@ def stage_interpreter(home: Path, licences: Path, target: BuildTarget) -> None:
         (home / "bin" / name).symlink_to(Path(PROGRAM).name)
     interpreter.link_host_data(home, interpreter.DEBIAN_CERTIFICATES)
     (home / KITS).mkdir()
+    # Without this file, pip would delete the directory together with the last kit.
+    (home / KITS / "README").write_text(
+        f"`/{HOME}/bin/python -m pip` installs your own recovery kits here.\n"
+    )
     (home / STANDARD_LIBRARY / "site-packages").symlink_to(f"../../{KITS}")
     (home / STANDARD_LIBRARY / "sitecustomize.py").write_text(_SITE_CUSTOMIZE)
     (home / BUILD_FILE).write_text(f"{target.build}\n")

@@ -60,7 +60,7 @@ class Host:
         return output
 
     def list_kits(self) -> list[str]:
-        return self.root.run(f"ls -A {KITS}").split()
+        return self.root.run(f"ls --almost-all --ignore README {KITS}").split()
 
 
 @pytest.fixture
