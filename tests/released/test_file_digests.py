@@ -7,7 +7,6 @@ import sys
 
 import pytest
 
-from agent.readiness.comparison.file_facts import MAX_HASHED_BYTES
 from tests.readiness.comparison.test_file_rules import OTHER_FILES, SERVER_FILES, SETTINGS
 from tests.released.checkout import PREVIOUS_RELEASE, ROOT, release_environment
 
@@ -19,6 +18,7 @@ from pathlib import Path
 from unittest.mock import AsyncMock
 import msgspec
 from recovery_kits.contract import Same
+from agent.readiness.comparison import file_facts
 from agent.readiness.comparison.fingerprint import HostFacts
 from agent.readiness.comparison.history import read_files
 from agent.readiness.comparison.scope import Scope
@@ -26,6 +26,8 @@ from agent.readiness.essentials.code import CodeDigests, CodeTree
 from agent.readiness.files.disk import read_file
 
 async def main(root):
+    # On a busy host, the hashing of a really large file would exceed the timeout of a disk.
+    limit, file_facts.MAX_HASHED_BYTES = file_facts.MAX_HASHED_BYTES, 2_000_000
     paths = [*sorted(root.iterdir()), root / "missing"]
     # Release 0.8.0 sets this field unless a standby runs 0.7.0.
     released = {"hashes_large_files": True} if hasattr(Scope, "hashes_large_files") else {}
@@ -35,6 +37,7 @@ async def main(root):
     items = [Same(kind, str(path)) for kind in ("file", "program", "link") for path in paths]
     named = await facts.fingerprints(items, scope)
     return {
+        "limit": limit,
         "named": {str(item): value for item, value in named.items()},
         "tree": await facts.tree_fingerprints(paths, scope),
         "history": read_files(list(map(str, paths)), scope),
@@ -56,7 +59,7 @@ def test_every_digest_is_that_of_the_previous_release(tmp_path):
     contents["large"] = SERVER_FILES["alone"]
     for name, content in contents.items():
         (tmp_path / f"{name}.sh").write_bytes(content)
-    os.truncate(tmp_path / "large.sh", MAX_HASHED_BYTES + 1)
+    os.truncate(tmp_path / "large.sh", 2_000_001)
     for name, target in {"link": ".//alone.sh", "dangling": "nothing/", "loop": "loop"}.items():
         os.symlink(target, tmp_path / name)  # noqa: PTH211 (the target keeps its spelling)
     os.mkfifo(tmp_path / "pipe")

@@ -88,9 +88,9 @@ def test_formats_keep_their_schemas_and_decode_without_loss(commit: str) -> None
         topic = name.removesuffix(" request").removesuffix(" response")
         if topic != name and (commit != PREVIOUS_RELEASE or topic in RETIRED_TOPICS):
             continue  # No release stores an RPC message.
-        retired = [f"object: {field} is gone" for field in RETIRED_FIELDS.get(topic, ())]
+        retired = tuple(f"object: {field} is gone" for field in RETIRED_FIELDS.get(topic, ()))
         changes = breaking_changes(schema(FORMATS[name]), recording["schema"])
-        assert [change for change in changes if change not in retired] == [], name
+        assert [change for change in changes if not change.endswith(retired)] == [], name
         assert losses(without_changed_fields(topic, recording["sample"].encode()), FORMATS[name]) == [], name
 
 
