@@ -2,7 +2,7 @@
 
 `kage protect` puts PostgreSQL and an application that stores each request on an encrypted mirror. A load
 balancer is in front of the application, and a schedule backs up the mirror. A webhook receives the
-incidents, and every warning and alarm.
+incidents, and every warning and alarm. One resource has a kit of the user's own.
 """
 
 import json
@@ -32,10 +32,12 @@ from tests.lab.webhook import URL, Webhook
 from tests.machines.machine import wait_until
 from tests.machines.records import missing
 from tests.machines.reference import CLIENTS, VIRTUAL_ADDRESS, false_on_api_error
+from tests.packaging.kit_wheels import KIT, add_metadata
 
 HAPROXY = "/usr/sbin/haproxy"
 RECORDS = "/var/lib/app/records"
 CONFIG_FILE = "/etc/kagemusha/cluster.toml"
+KIT_LINK = "/run/till"  # The user's own kit creates it on the owner.
 CA_FILE = "/etc/webhook.pem"
 PAUSE_S = 0.2
 # This is the timing of `kage init`. An overloaded host can starve the owner until it self-fences.
@@ -103,6 +105,12 @@ depends_on = ["ip-vip"]
 destination = "{VIRTUAL_ADDRESS}/32"
 device = "eth0"
 route_tables = ROUTE_TABLES
+
+[hierarchy.shop.resource.till]
+kit = "till"
+path = "{KIT_LINK}"
+target = "/srv"
+check_interval = "60s"
 """
 APPLICATION = f"""
 import http.server, os
@@ -128,12 +136,14 @@ FILES = {
     "/etc/postgresql/15/main/conf.d/listen.conf": "listen_addresses = '*'\n",
     "/etc/systemd/system/kagemusha.service.d/busy.conf": LONG_TIMEOUTS_DROP_IN,
     "/etc/dpkg/dpkg.cfg.d/lab": "force-unsafe-io\n",  # A flush for each file takes minutes in a guest.
+    **{f"/root/kit/{path}": text for path, text in add_metadata("till", "1", {"till.py": KIT}).items()},
 }
 PREPARE_HOST = f"""
 ldconfig
 useradd --system --user-group haproxy
 {ALLOW_CLIENTS}
 dpkg --install /root/PACKAGE
+cp -r /root/kit/. "$(/opt/kagemusha/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')"
 systemctl enable --now kagemusha-softdog
 systemctl start app postgresql
 """

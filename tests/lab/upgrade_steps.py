@@ -9,7 +9,7 @@ import pytest
 
 from packages.wheel import wheel_version
 from tests.lab import image
-from tests.lab.packaged_cluster import CONFIG_FILE, HAPROXY, Disruption, PackagedCluster
+from tests.lab.packaged_cluster import CONFIG_FILE, HAPROXY, KIT_LINK, Disruption, PackagedCluster
 from tests.machines.machine import PROJECT
 from tests.packaging import build_cache
 from tests.released.checkout import PREVIOUS_RELEASE, ReleaseNotFoundError
@@ -103,6 +103,8 @@ def switch_over(shop: PackagedCluster, title: str) -> None:
     with shop.under_load(f"switchover {title}") as disruption:
         shop.switch_over()
     assert disruption.lost_connections > 0
+    links = shop.run_on_both(f"readlink {KIT_LINK} || true")
+    assert links == {shop.owner: "/srv\n", shop.standby: ""}
 
 
 def require_backups(shop: PackagedCluster, count: int) -> None:

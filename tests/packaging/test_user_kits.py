@@ -1,39 +1,16 @@
 """Tests that a user's own kits outlive the Python of the package under which they were installed."""
 
-import zipfile
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
 from tests.packaging.conftest import BuildArtifacts, PackageManager
+from tests.packaging.kit_wheels import KIT, build_wheel
 from tests.packaging.scratch import ScratchRoot
 
 OLD = "/opt/kagemusha/lib/python3.11/site-packages"
 KITS = "/opt/kagemusha/kits"
-KIT = """
-from recovery_kits.generic import GenericKit
-
-class TillKit(GenericKit):
-    kind = "till"
-    summary = "Till of version {version}"
-"""
-
-
-def build_wheel(folder: Path, name: str, version: str, files: dict[str, str]) -> Path:
-    """Write a wheel with `files`. It provides the kit `till` if its name is that too."""
-    metadata = f"{name}-{version}.dist-info"
-    files = files | {
-        f"{metadata}/METADATA": f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n",
-        f"{metadata}/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
-    }
-    if name == "till":
-        files[f"{metadata}/entry_points.txt"] = "[kagemusha.recovery_kits]\ntill = till:TillKit\n"
-    files[f"{metadata}/RECORD"] = "".join(f"{path},,\n" for path in (*files, f"{metadata}/RECORD"))
-    with zipfile.ZipFile(wheel := folder / f"{name}-{version}-py3-none-any.whl", "w") as archive:
-        for path, text in files.items():
-            archive.writestr(path, text)
-    return wheel
 
 
 @dataclass(frozen=True)
@@ -136,7 +113,9 @@ def test_packaged_pip_installs_updates_and_removes_a_kit_on_a_host_without_pytho
     root.run(f"rm /usr/bin/python3*; dpkg --install {root.copy_in(built.deb)}")
     pip = "/opt/kagemusha/bin/python -m pip --isolated"
     for version in ("1", "2"):
-        wheel = build_wheel(tmp_path, "till", version, {"till.py": KIT.format(version=version)})
+        wheel = build_wheel(
+            tmp_path, "till", version, {"till.py": f"{KIT}\nTillKit.summary = 'Till of version {version}'"}
+        )
         root.run(f"{pip} install --no-index --no-deps {root.copy_in(wheel)}")
         assert f"Till of version {version}" in root.run("kage kit list")
     assert root.run(f"ls -d {KITS}/till*").split() == [f"{KITS}/till-2.dist-info", f"{KITS}/till.py"]
