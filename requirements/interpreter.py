@@ -119,7 +119,7 @@ def install(directory: Path, machine: str, prefix: Path) -> None:
     installation = rattler.install(
         records,
         directory,
-        platform=rattler.Subdir(PLATFORMS[machine]),  # type: ignore[arg-type]
+        platform=rattler.Subdir(PLATFORMS[machine]),
         execute_link_scripts=False,
         show_progress=False,
         alternative_target_prefix=prefix,
@@ -144,7 +144,7 @@ def _solve(machine: str) -> list[Archive]:
         for name, version in _OLDEST_HOST.items()
     ]
     python = f"python {PYTHON_VERSION}.* *_cp{PYTHON_VERSION.replace('.', '')}"  # It is not free-threaded.
-    platforms = [rattler.Subdir(name) for name in (PLATFORMS[machine], "noarch")]  # type: ignore[arg-type]
+    platforms = [rattler.Subdir(name) for name in (PLATFORMS[machine], "noarch")]
     return sorted(
         Archive(
             name=record.name.normalized,
