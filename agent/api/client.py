@@ -214,7 +214,6 @@ class AgentClient:
 
     def preview_files(self, node: str, request: PreviewRequest) -> Preview:
         """Have `node` describe or judge settings."""
-        # That module imports asyncio, which would slow down the start of every command.
         client = copy.copy(self)
         client._timeout_s += follow.TIMEOUT_S  # noqa: SLF001
         body = msgspec.json.encode({"node": node, "request": request})

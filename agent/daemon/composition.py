@@ -244,6 +244,7 @@ def build_backend(agent: Agent, services: Services) -> Backend:
     source = ReportSource(
         me=agent.me,
         version=agent.version,
+        build=agent.build,
         node=agent.node,
         comm=agent.comm,
         notices=agent.notices,

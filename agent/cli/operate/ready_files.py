@@ -234,7 +234,6 @@ def _choose(
 
 
 def _accept(options: Namespace, client: AgentClient, hierarchy: HierarchyView) -> int:
-    # These modules take 0.1 s to load.
     before, name = client.config().text, hierarchy.name
     try:
         editor = TomlEditor(before)

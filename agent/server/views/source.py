@@ -25,6 +25,7 @@ class ReportSource:
 
     me: NodeId
     version: str
+    build: int
     node: Node
     comm: Comm
     notices: NoticeLog
