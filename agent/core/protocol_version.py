@@ -18,7 +18,7 @@ Invariants:
 Register every addition that peers can receive in the tables below, under `CURRENT_VERSION`. Increment that
 constant with the first addition after a release. `tests/released/test_protocol_version.py` fails if an
 addition is not registered. After a release, raise `OLDEST_SUPPORTED_VERSION`, and delete the constants and
-the entries that it has reached, together with the code that reads them.
+the entries that it has reached, together with the code that reads them, unless a replay needs it.
 """
 
 from collections.abc import Mapping
@@ -33,6 +33,7 @@ from agent.core.messages import Forward, Message, Register
 FIRST_VERSION = 1  # the version of a heartbeat that announces none
 CURRENT_VERSION = 9  # the version of this agent
 OLDEST_SUPPORTED_VERSION = 8  # the version of the previous release, the only other one that a cluster may mix
+RENEWAL_VERSION = 8  # the first version whose journals are replayed with the renewal of maintenance
 
 # Types that are the same in every version; they make up most of a report.
 _PRIMITIVE_TYPES: Final = frozenset({bool, int, str})

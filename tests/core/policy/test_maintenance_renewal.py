@@ -11,7 +11,8 @@ from agent.core.events import ClockRead
 from agent.core.ids import NodeId
 from agent.core.messages import AskKit
 from agent.core.policy.planned import maintenance
-from agent.core.policy.planned.maintenance_renewal import MAX_RENEWAL_MS, RENEWAL_VERSION
+from agent.core.policy.planned.maintenance_renewal import MAX_RENEWAL_MS
+from agent.core.protocol_version import RENEWAL_VERSION
 from tests.core.policy.test_maintenance import LONG_MS, maintain
 from tests.core.queries import start_times
 from tests.core.reference import (

@@ -24,11 +24,11 @@ from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.messages import Maintenance
 from agent.core.needed_resources import includes_needed
 from agent.core.policy.planned import maintenance_timers
+from agent.core.protocol_version import RENEWAL_VERSION
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Goal
 from agent.core.text.phrases import message
 
-RENEWAL_VERSION = 8  # The journal of an earlier protocol version is replayed without renewals.
 MAX_RENEWAL_MS = 600_000  # A repaired hierarchy is protected again within this time.
 # The separator sorts before every character of a node's name, and the last stage after every number.
 _SEPARATOR, _LAST_STAGE = "+", "end"
