@@ -122,6 +122,7 @@ class Agent:
             heartbeat=heartbeat,
             config_digest="digest",
             version="0.1.0",
+            build=7,
             clock_ms=clock,
             on_event=self.events.append,
         )

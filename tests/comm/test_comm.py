@@ -70,6 +70,7 @@ async def test_heartbeats_are_accepted_on_every_path_in_both_directions() -> Non
         assert heard.answers is not None
         assert 0 <= heard.at - heard.answers < HEARTBEAT.dead_after_ms
         assert a.comm.peer_info()[B].version == "0.1.0"
+        assert a.comm.peer_info()[B].build == 7
         assert a.comm.peer_info()[B].config_digest == "digest"
         first, second = a.comm.path_stats()[B]
         assert (first.name, first.priority, first.remote) == (ENI_0, 1, address(B, ENI_0))

@@ -143,6 +143,7 @@ def test_application_keeps_running_through_failed_and_repeated_upgrades(
     node.wait_in_service()
     assert node.sh("kage --version") == f"kage {wheel_version(built.wheel)}\n"
     node.sh("kage check")
+    assert f" build {built.target.build}, " in node.sh("kage upgrade --plan")
 
     # Reinstall the same version.
     agent = node.agent_pid()
