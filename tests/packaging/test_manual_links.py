@@ -37,7 +37,6 @@ def test_manual_of_the_package_has_no_dead_link(built: BuildArtifacts) -> None:
 def test_manual_of_a_wheel_from_the_source_archive_has_no_dead_link(tmp_path: Path) -> None:
     epoch = "1700000000"
     with tarfile.open(build_sdist(tmp_path, epoch)) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4 added filters.
         archive.extractall(tmp_path / "source")
     (source,) = (tmp_path / "source").iterdir()
     with zipfile.ZipFile(build_wheel(tmp_path, epoch, source)) as wheel:

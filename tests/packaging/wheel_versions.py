@@ -1,5 +1,6 @@
 """Helpers that run git, read the version of a source tree and compare versions."""
 
+import shutil
 import subprocess
 import sys
 from itertools import pairwise
@@ -34,11 +35,8 @@ def version_in(tree: Path) -> str:
 
 
 def unpacked(archive: Path, to: Path) -> Path:
-    """Extract `archive` with tar, because the extraction filters of `tarfile` differ between Python
-    versions.
-    """
-    to.mkdir()
-    subprocess.run(["tar", "--extract", "--file", archive, "--directory", to], check=True, timeout=TIMEOUT_S)
+    """Extract `archive` into the new directory `to`."""
+    shutil.unpack_archive(archive, to)
     return to
 
 
