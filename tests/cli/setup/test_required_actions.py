@@ -102,5 +102,5 @@ def test_plan_says_how_to_add_a_kit_that_the_unpacked_package_lacks(plan):
     view = hierarchy()
     own = structs.replace(view.resources[0], kit="oracle")
     output = plan(report=status(structs.replace(view, resources=[own, *view.resources[1:]])))
-    assert "lacks the kit oracle. Add it with: pip --python " in output
+    assert re.search(r"lacks the kit oracle\. Add it with: .*python.* -m pip install --no-deps ", output)
     assert "as root" not in output
