@@ -10,7 +10,6 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from agent.cli.show.redaction import make_redactor
-from agent.config.additions import find_additions
 from agent.config.schema.notify import WebhookParameters
 from agent.core.text.phrases import message
 from agent.notify.contract import NotSentError
@@ -194,7 +193,3 @@ def test_wrong_routing_key_is_reported_without_its_value(
 def test_pagerduty_needs_a_key_and_only_incidents(keys: str, error: str) -> None:
     assert f"notify.pager.{error}" in config_error(PAGER.format(port=1) + keys)
     assert config(f'{PAGER.format(port=1)}{INCIDENTS}secret_file = "/k"\n').notify
-
-
-def test_format_is_rejected_beside_the_previous_release() -> None:
-    assert find_additions({"notify": {"a": {"kind": "webhook", "format": "json"}}}) == {"notify.a.format": 8}

@@ -25,7 +25,7 @@ AFTER = Instance(started_at=101.0, main_pid=7)
 
 
 async def find_gap(
-    monkeypatch, instance, *, reload=None, path=CONF, checked_at=200.0, outcome="ok", answer=None, version=8
+    monkeypatch, instance, *, reload=None, path=CONF, checked_at=200.0, outcome="ok", answer=None
 ):
     monkeypatch.setattr(loads, "inspect_unit", AsyncMock(return_value=instance))
     monkeypatch.setattr(loads, "find_reload", AsyncMock(return_value=reload))
@@ -33,7 +33,7 @@ async def find_gap(
     monkeypatch.setattr(proof, "build_probes", lambda *_: {"web": probe})
     spec = SimpleNamespace(name="app", resources=[SimpleNamespace(tag="web")])
     config = SimpleNamespace(cluster=SimpleNamespace(hierarchies=[spec]))
-    context = SimpleNamespace(config=config, protocol_version=version)
+    context = SimpleNamespace(config=config)
     activity = SimpleNamespace(checks={"web": SimpleNamespace(time=checked_at, took_ms=10, outcome=outcome)})
     coverage = SimpleNamespace(readers_of=lambda _path: [Reader("web", "web.service", (), is_daemon=True)])
     gap = await proof.Prover(context, Mock(), activity, dict).find_gap("app", coverage, {path: CHANGED_AT})
@@ -49,7 +49,6 @@ async def find_gap(
         (Instance(), {}, "follow-not-started"),
         (BEFORE._replace(reloaded_at=99.0), {}, "follow-not-started"),
         (BEFORE._replace(reloaded_at=101.0), {}, "follow-untested"),
-        (BEFORE._replace(reloaded_at=101.0), {"version": 7}, "follow-not-started"),
         (BEFORE, {"reload": Reload(99.0)}, "follow-not-loaded"),
         (BEFORE, {"reload": Reload(101.0, is_valid=False)}, "follow-invalid"),
         (BEFORE, {"reload": Reload(101.0), "path": "/etc/default/app"}, "follow-not-started"),
