@@ -60,6 +60,10 @@ def _install_application(home: Path, wheel: Path, target: BuildTarget) -> None:
     # Users install their kits with this pip, because a distribution's may be too old for the interpreter.
     (pip,) = (home / STANDARD_LIBRARY).glob("ensurepip/_bundled/pip-*.whl")
     _install(libraries, target, *by_name, pip.parent.absolute(), f"pip=={wheel_version(pip)}")
+    # Without RECORD, pip refuses to replace or remove a library, and names the INSTALLER (PEP 627).
+    for metadata in libraries.glob("*.dist-info"):
+        (metadata / "RECORD").unlink()
+        (metadata / "INSTALLER").write_text("Kagemusha's system package\n")
     launcher = home / "bin/kage"
     launcher.write_text(LAUNCHER)
     launcher.chmod(0o755)

@@ -121,3 +121,15 @@ def test_packaged_pip_installs_updates_and_removes_a_kit_on_a_host_without_pytho
     assert root.run(f"ls -d {KITS}/till*").split() == [f"{KITS}/till-2.dist-info", f"{KITS}/till.py"]
     root.run(f"{pip} uninstall --yes till")
     assert "Till" not in root.run("kage kit list")
+
+
+def test_packaged_pip_refuses_to_replace_a_library_of_the_package(
+    root: ScratchRoot, built: BuildArtifacts, tmp_path: Path
+) -> None:
+    root.run(f"dpkg --install {root.copy_in(built.deb)}")
+    wheel = root.copy_in(build_wheel(tmp_path, "h11", "0.1", {"h11/__init__.py": ""}))
+    output = root.run(f"! /opt/kagemusha/bin/python -m pip --isolated install --no-index --no-deps {wheel}")
+    assert "Cannot uninstall h11" in output
+    assert "Kagemusha's" in output
+    assert root.run(f"ls {KITS}").split() == ["README"]
+    assert "/opt/kagemusha" not in root.run("dpkg --verify kagemusha")
