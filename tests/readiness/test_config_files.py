@@ -79,7 +79,7 @@ async def test_own_certificate_is_accepted_only_with_the_same_expiry(
     async with pair(tmp_path) as (owner, standby):
         (name,) = owner.node.context.machines
         monkeypatch.setattr(owner.readiness.needs, "_files", lambda _name: [path])
-        reply = await owner.readiness.needs._handle_needs_request(name)
+        reply = await owner.readiness.needs._describe_needs(name)
         certificate(path, days)
         difference = Difference(str(path), on_owner, disk.read_content(path, Scope()).state)
         files = service.ConfigFiles(standby.context, standby.readiness.application_files)

@@ -201,12 +201,10 @@ async def test_unchanged_files_cost_no_further_request(nodes):
     assert nodes.calls == 2
 
 
-@pytest.mark.parametrize("version", [7, 8])
 @on_loop
-async def test_long_list_is_exchanged_in_pages_and_then_only_where_it_differs(nodes, monkeypatch, version):
+async def test_long_list_is_exchanged_in_pages_and_then_only_where_it_differs(nodes, monkeypatch):
     monkeypatch.setattr(history, "PATHS_PER_REQUEST", 50)
     monkeypatch.setattr(history.list_digests, "ENTRIES_PER_BUCKET", 4)
-    nodes.peers["a"].vocabulary = version
     paths = [f"/site{number}" for number in range(120)]
     for name in "ab":
         for path in paths:
@@ -214,7 +212,7 @@ async def test_long_list_is_exchanged_in_pages_and_then_only_where_it_differs(no
     standby = nodes.histories["b"]
     assert (await standby.compare("a", "app", paths), nodes.listed) == ({}, 120)
     nodes.listed = 0
-    assert (await standby.compare("a", "app", paths), nodes.listed) == ({}, 0 if version == 8 else 120)
+    assert (await standby.compare("a", "app", paths), nodes.listed) == ({}, 0)
     nodes.listed = 0
     nodes.write("a", "new", paths[-1])
     nodes.write("b", "edited", paths[0])
@@ -223,7 +221,7 @@ async def test_long_list_is_exchanged_in_pages_and_then_only_where_it_differs(no
         paths[-1]: Change.OWNER,
         paths[0]: Change.STANDBY,
     }
-    assert (nodes.listed < 30) is (version == 8)
+    assert nodes.listed < 30
 
 
 @on_loop
