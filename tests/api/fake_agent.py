@@ -30,6 +30,7 @@ from agent.api.reports import (
     TimelineReport,
     TimelinesReport,
 )
+from agent.api.reports.commands import BystandersReport
 from agent.api.reports.condition_view import ConditionView
 from agent.api.reports.pools import MonitoringStatus, Order, PoolShown
 from agent.api.reports.topology import TopologyReport
@@ -247,6 +248,12 @@ class FakeAgent:
 
     def watched(self) -> MonitoringStatus:
         return self.watched_state
+
+    async def bystanders(self, name: str) -> BystandersReport:
+        return BystandersReport(node=None)
+
+    async def find_taken_addresses(self, text: str, allow: object) -> tuple[()]:
+        return ()
 
     async def forecast_votes(self, text: str, name: str) -> VoteForecast:
         return self.forecast

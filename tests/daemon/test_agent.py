@@ -241,7 +241,7 @@ async def test_long_run_leaks_no_memory_tasks_or_file_descriptors(
         )
         await some(3_000)
         assert sys.getallocatedblocks() - blocks < 3_000
-        assert len(asyncio.all_tasks()) <= tasks + 2  # A quick check may be running.
+        await until(lambda: len(asyncio.all_tasks()) <= tasks + 2)  # Checks come and go.
         assert open_files() <= files + 6
         assert not agent._pending_commands
         assert not agent._driver._queue

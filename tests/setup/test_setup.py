@@ -184,7 +184,7 @@ def test_venv_is_stale_after_move_lock_change_or_lost_python(ready: Checkout, tm
     (venv / "bin/python").unlink()
     assert (
         prepare.rebuild_reason(venv, record, record.locks)
-        == "its Python is missing, is too old or has no pip"
+        == "its Python is missing, has another version or has no pip"
     )
     (venv / "bin/python").symlink_to(python)
 

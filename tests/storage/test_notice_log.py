@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from agent.core.effects import Kind, Notice, Severity
@@ -231,6 +231,7 @@ JSON = PLAIN | st.lists(PLAIN, max_size=3) | st.dictionaries(WORD, PLAIN, max_si
 
 @settings(max_examples=100)
 @given(changes=st.dictionaries(st.sampled_from(["kind", "severity", "action", "reason", "text", "at"]), JSON))
+@example(changes={"kind": ""})
 def test_arbitrary_notice_kind_round_trips(changes: dict[str, object]) -> None:
     said = msgspec.to_builtins(notice()) | changes
     line = module._Line(7, 1.0, ME, said)
@@ -238,8 +239,9 @@ def test_arbitrary_notice_kind_round_trips(changes: dict[str, object]) -> None:
         logged = module._to_notice(line)
     except msgspec.ValidationError:  # A field has the wrong type, which no version writes.
         return
-    assert logged.kind == said["kind"]
-    assert msgspec.json.decode(module.encode_notice(logged))["notice"]["kind"] == said["kind"]
+    kind = said["kind"] or Kind.OTHER.value  # No version has a kind without a name.
+    assert logged.kind == kind
+    assert msgspec.json.decode(module.encode_notice(logged))["notice"]["kind"] == kind
 
 
 @on_loop

@@ -274,7 +274,7 @@ async def test_plan_predicts_upgrade_and_config_change_without_applying(tmp_path
     async with running_pair(tmp_path, text) as (a, _):
         facade = build_backend(a.agent, a.services).reports
         await until_b_stands_by(a)
-        upgrade = await facade.plan(PlanWanted(event="upgrade", name="kagemusha_0.8.0-1+py3.11_amd64.deb"))
+        upgrade = await facade.plan(PlanWanted(event="upgrade", name="kagemusha_0.9.0-1+py3.15_amd64.deb"))
         (app,) = upgrade.hierarchies
         assert (app.before, app.after, app.out_ms) == ("a", "a", 0)
         assert [each.name for each in app.steps] == ["upgrade b", "upgrade a"]
