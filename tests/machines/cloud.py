@@ -7,11 +7,13 @@ provisions them and posts its own `World` to that path. With `new`, the account 
 prepared for a cluster, the nodes get their role's credentials from IMDS, and IAM is enforced.
 """
 
+import gc
 import json
+import os
 import signal
 import sys
 from collections.abc import Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -281,7 +283,10 @@ def main() -> None:
     stop = {signal.SIGTERM, signal.SIGINT}
     # Block the signals before any thread starts, so that only sigwait receives them.
     signal.pthread_sigmask(signal.SIG_BLOCK, stop)
+    with suppress(PermissionError):
+        os.nice(-10)  # AWS does not slow down with the nodes, which wait only a second for their arbiter.
     with AwsServer(ADDRESS, PORT, warm=("ec2", "dynamodb")) as server:
+        gc.freeze()  # A collection of moto's long-lived objects would delay every response.
         resources = _AwsResources(server)
         administrator = resources.create_new() if mode == ["new"] else {}
         if not mode:

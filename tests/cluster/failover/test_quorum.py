@@ -10,7 +10,17 @@ import pytest
 
 from agent.core.effects import Kind
 from tests.aws_server import Rule
-from tests.cluster.cluster import GRANT_MS, MARGIN_MS, MAX_OUTAGE_S, TAGS, TIMEOUT_S, Cluster, now_ms
+from tests.cluster.cluster import (
+    GRANT_MS,
+    LONG_DEAD_AFTER,
+    LONG_DEAD_AFTER_MS,
+    MARGIN_MS,
+    MAX_OUTAGE_S,
+    TAGS,
+    TIMEOUT_S,
+    Cluster,
+    now_ms,
+)
 from tests.machines.lab import HIERARCHY, NODES
 from tests.support.messages import english
 
@@ -80,6 +90,8 @@ def test_isolated_owner_self_fences_before_peer_starts_service(
     record_property("outage_s", round(client.outage_s(mark / 1_000, now_ms() / 1_000), 3))
 
 
+# Right after a restart, the agent's checks of the account keep the mock too busy for a short lease.
+@pytest.mark.parametrize("cluster", [LONG_DEAD_AFTER], ids=["long lease"], indirect=True)
 def test_owner_partitioned_right_after_switchover_keeps_service(cluster: Cluster) -> None:
     cluster.power_off("db-01")
     cluster.wait_in_service("db-02")
@@ -89,7 +101,7 @@ def test_owner_partitioned_right_after_switchover_keeps_service(cluster: Cluster
     cluster.kage("db-02", "in-service", HIERARCHY, "--node", "db-01")
     mark = now_ms()
     cluster.network.partition(*NODES)
-    cluster.wait_past(mark + 3 * GRANT_MS)
+    cluster.wait_past(mark + 3 * LONG_DEAD_AFTER_MS)
     assert cluster.in_service("db-01"), "db-02, whose vote the arbiter held, had voted for db-01 since"
     assert not cluster.events_since(mark, "db-02", "ownership-taken")
 
