@@ -59,6 +59,23 @@ _MATRICES = (
     "tests/simulation/*",
     *(f"!tests/simulation/test_{name}.py" for name in ("outage", "voters", "without_quorum")),
 )
+# The slow files that take longest, except those on quorum, fencing, upgrades and settings that follow.
+_STORIES = (
+    *(f"tests/backups/test_snapshot_{name}.py" for name in ("schedule", "stories")),
+    "tests/executor/test_overtime.py",
+    "tests/gate/test_gate.py",
+    "tests/guided/test_overlapping_operations.py",
+    "tests/health/incidents/*",
+    "tests/kits/databases/test_recovery.py",
+    "tests/kits/haproxy/test_updates.py",
+    "tests/moves/test_move_returns.py",
+    "tests/pools/test_real_agents.py",
+    "tests/protect/test_unfinished_protection.py",
+    *(f"tests/provision/test_aws_{name}.py" for name in ("setup", "teardown")),
+    *(f"tests/systemd/test_{name}.py" for name in ("guarded_units", "outside_clients", "stop_obstacles")),
+    *(f"tests/systemd/test_{name}.py" for name in ("unprotect", "used_files")),
+    *(f"tests/cluster/{name}/*" for name in ("services", "traffic")),
+)
 PARTS = (
     Part("mirror", Unit.FILE, _MIRROR_TESTS),
     Part("lab", Unit.PART, _LAB_TESTS),
@@ -70,6 +87,7 @@ PARTS = (
         "console", Unit.FILE, ("tests/console/*", *(f"!tests/console/test_{n}.py" for n in _CONSOLE_ACCESS))
     ),
     Part("packages", Unit.FILE, ("tests/packaging/*", "!tests/packaging/test_upgrading.py")),
+    Part("stories", Unit.FILE, _STORIES),
     Part("lowest", Unit.PART, turn=2),
     Part("simulation", Unit.PART),  # The first 300 seeds run every day.
     Part("matrices", Unit.CASE, _MATRICES),
