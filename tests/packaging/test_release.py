@@ -6,8 +6,6 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from cyclonedx.schema import SchemaVersion
-from cyclonedx.validation.json import JsonStrictValidator
 from packaging.utils import canonicalize_name
 
 from packages import __main__ as builder
@@ -20,6 +18,10 @@ from tests.packaging.conftest import BuildArtifacts
 
 
 def test_sbom_lists_every_installed_library_at_locked_version(built: BuildArtifacts, tmp_path: Path) -> None:
+    # `make test` collects this file without the release tools.
+    from cyclonedx.schema import SchemaVersion
+    from cyclonedx.validation.json import JsonStrictValidator
+
     version = wheel_version(built.wheel)
     text = write_sbom(built.tree, version, built.target, epoch=built.epoch, out=tmp_path).read_text()
     document = json.loads(text)
