@@ -166,7 +166,8 @@ ruff: setup-lint
 bench: setup-bench ## Measure outages, cost and route changes
 	$(PYTHON) -m tests.bench
 
-SOAK = $(or $(ONLY),leaks client)
+# For other targets, ONLY may name a test as FILE::FUNCTION, and a colon would break the next rule.
+SOAK = $(or $(subst :,,$(ONLY)),leaks client)
 soak: $(addprefix soak-,$(SOAK)) ## Inject random faults for HOURS=1 per test (select with ONLY=leaks, client or repetitions)
 
 soak-leaks: setup-bench
